@@ -6,6 +6,7 @@ anywhere.
 """
 
 import fcntl
+import fnmatch
 import gc
 import os
 import random
@@ -26,6 +27,7 @@ WITH_CLUSTERS = {
     Path(__file__).with_name("unit") / folder
     for folder in ("client", "fs/data", "fs/handover", "fs/meta", "fs/pending", "fs/vfs", "s3/operations", "tiers")
 }
+NOT_QUICK = ("long", "release")
 IS_RANDOM = bool(os.environ.get("SHOAL_TEST_RANDOM"))
 SEED = os.environ.setdefault("SHOAL_TEST_SEED", str(random.getrandbits(32))) if IS_RANDOM else ""  # workers inherit it
 IS_WORKER = "PYTEST_XDIST_WORKER" in os.environ
@@ -53,12 +55,27 @@ def pytest_make_collect_report(collector):
         return (yield)
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_pycollect_makeitem():
+    """The cases of a test that its mark `in_ci` does not name count as `release`."""
+    cases = yield
+    if isinstance(cases, list) and cases and (mark := cases[0].get_closest_marker("in_ci")):
+        ids = {case: case.callspec.id for case in cases if not case.get_closest_marker("release")}
+        for pattern in mark.args:
+            if not fnmatch.filter(ids.values(), pattern):
+                pytest.fail(f"{cases[0].originalname}: in_ci({pattern!r}) names none of {[*ids.values()]}", False)
+        for case, name in ids.items():
+            if not any(fnmatch.fnmatch(name, pattern) for pattern in mark.args):
+                case.add_marker(pytest.mark.release)
+    return cases
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items):
     """Where each case starts a cluster, `./check` runs only the first one of a test. The others count as `long`."""
     begun = set()
     for item in items:
-        if not WITH_CLUSTERS.isdisjoint(item.path.parents) and not item.get_closest_marker("long"):
+        if not WITH_CLUSTERS.isdisjoint(item.path.parents) and not any(map(item.get_closest_marker, NOT_QUICK)):
             if (test := item.nodeid.partition("[")[0]) in begun:
                 item.add_marker(pytest.mark.long)
             begun.add(test)

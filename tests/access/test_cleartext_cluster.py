@@ -5,6 +5,8 @@ import json
 import random
 from pathlib import Path
 
+import pytest
+
 from harness.cluster import COMMAND_S
 from harness.daemons.certified import Certified
 from harness.waits import wait_until
@@ -24,6 +26,7 @@ def in_the_clear(cluster):
     return links
 
 
+@pytest.mark.release
 def test_file_data_travels_in_the_clear_while_the_operator_allows_it():
     with Certified(chunkserver="local_reads = false") as cluster:
         name, guest = cluster.machine(), cluster.machine()

@@ -345,6 +345,7 @@ def test_expand_grows_and_never_shrinks(csi, name):
     assert m.OneVolume(m.Volume(3 * GIB, volume_id)) in csi(m.LIST).entries
 
 
+@pytest.mark.release
 def test_pools_trash_and_a_cluster_that_is_away(fresh):
     """One test, because each needs a cluster of its own."""
     fresh.up()

@@ -67,6 +67,7 @@ def site(session_cluster):
         yield site
 
 
+@pytest.mark.release
 def test_create_and_expand_leave_the_whole_volume_or_none(site):
     driver = Crashing(site)
     csi, volume = driver.csi, f"{site.root}/data"
@@ -84,6 +85,7 @@ def test_create_and_expand_leave_the_whole_volume_or_none(site):
     assert expand() == m.Expanded(2 * GIB)
 
 
+@pytest.mark.release
 def test_delete_is_finished_by_the_successor_without_being_asked(site):
     driver = Crashing(site)
     csi = driver.csi
@@ -110,6 +112,7 @@ def test_delete_is_finished_by_the_successor_without_being_asked(site):
     wait_until(lambda: not os.listdir(deleted), "the rest is removed")
 
 
+@pytest.mark.in_ci("taken back")
 @pytest.mark.parametrize("repeats", [True, False], ids=["repeated", "taken back"])
 def test_stage_mounts_once_or_not_at_all(site, repeats):
     driver = Crashing(site)
@@ -124,6 +127,7 @@ def test_stage_mounts_once_or_not_at_all(site, repeats):
         assert site.mounted() == []
 
 
+@pytest.mark.release
 def test_publish_never_shows_a_writable_mount_and_the_way_back_leaves_nothing(site):
     driver = Crashing(site)
     csi, point, target = driver.csi, site.staging(), site.target()

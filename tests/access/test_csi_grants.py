@@ -79,6 +79,7 @@ def nodes_by_volume(csi: Driver) -> dict[str, set[str]]:
             return found
 
 
+@pytest.mark.release
 def test_one_process_on_a_metadata_machine_attaches_to_itself(machines):
     csi = machines.server
     volume = csi.create("own")
@@ -100,6 +101,7 @@ def test_node_that_has_not_joined_names_the_command(machines):
             node.stage("/", machines.staging())
 
 
+@pytest.mark.release
 def test_list_shows_a_missing_grant_and_attaching_restores_it(machines, volumes):
     csi, made, existing = machines.server, machines.server.create("listed"), "/kubernetes/by hand"
     (volumes / "by hand").mkdir()
@@ -184,6 +186,7 @@ def test_attaching_keeps_to_the_specification(machines, volumes):
     assert (volumes / "rescued/a/file").read_text() == "weights", "also a volume that was granted comes back"
 
 
+@pytest.mark.release
 def test_storage_class_names_a_filesystem(machines, volumes):
     csi, node, point = machines.server, machines.one, machines.staging()
     with refused("INVALID_ARGUMENT", "shoal filesystem list"):

@@ -111,6 +111,7 @@ def test_statistics_count_the_files_of_the_volume_alone(site, staged, csi):
     wait_until(counted, "the used inodes are those of the volume")
 
 
+@pytest.mark.in_ci("holder")
 @pytest.mark.parametrize("flags", [(), ("noholder",)], ids=["holder", "noholder"])
 def test_unstage_commits_and_ends_a_mount_that_another_pod_has_copied(site, csi, volume, flags):
     point = site.staging()
@@ -130,6 +131,7 @@ def test_unstage_commits_and_ends_a_mount_that_another_pod_has_copied(site, csi,
     assert str(point) not in site.cluster.run("session", "list", "--state", site.cluster.state, "-o", "json")
 
 
+@pytest.mark.release
 def test_second_mounter_waits_until_the_first_has_no_volume(session_cluster):
     with site_of(session_cluster) as site, site.mounter() as first:
         volume, point, second = site.root, site.staging(), site.mounter()
@@ -365,6 +367,7 @@ def test_a_volume_holds_its_size_and_grows_while_it_is_used(site, csi):
     csi.unstage(volume, point)
 
 
+@pytest.mark.release
 def test_where_no_holder_can_run_a_volume_is_mounted_without_unless_it_asks_for_one(site, volume, tmp_path):
     point = site.staging()
     old_kernel = "from shoalfs.fs.fuse import takeover; takeover.can_resend = lambda init: False"
@@ -378,6 +381,7 @@ def test_where_no_holder_can_run_a_volume_is_mounted_without_unless_it_asks_for_
         old.unstage(volume, point)
 
 
+@pytest.mark.release
 def test_a_mount_that_has_ended_is_abnormal_and_the_next_pod_gets_a_new_one(site, csi, volume):
     point, old, new, part = site.staging(), site.target(), site.target(), site.target()
     csi.stage(volume, point)
@@ -436,7 +440,7 @@ def test_after_a_reboot_and_after_the_records_are_lost_all_goes_on(site, csi, vo
     assert site.mounted(point) == site.mounted(target) == []
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_a_mount_that_hangs_is_abnormal_and_holds_up_nothing_else(site, csi, volume):
     point, target = site.staging(), site.target()
     csi.stage(volume, point)

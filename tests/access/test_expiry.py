@@ -69,6 +69,7 @@ def test_du_shows_unused_files_by_user_and_names_the_reads_that_it_misses(cluste
     assert [row["size_bytes"] for row in rows] == [10]
 
 
+@pytest.mark.release
 def test_unused_files_expire_and_those_of_every_kind_of_reader_stay(fresh: Cluster):
     fresh.up()
     top, other = fresh.point / "tmp", fresh.mount("other", "ro,noatime") / "tmp"

@@ -103,6 +103,7 @@ def test_cache_outlasts_its_mount_and_heals_any_damage(site, monkeypatch):
     site.umount(point)
 
 
+@pytest.mark.in_ci("2+1-*")
 @pytest.mark.parametrize(("pool", "part_bytes"), [("", 4 * MIB), ("2+1", MIB)])
 def test_large_chunks_are_fetched_and_shared_in_parts(site, monkeypatch, pool, part_bytes):
     name, content = f"large{len(pool)}", MODEL[: 16 * MIB - 5]
@@ -235,6 +236,7 @@ def test_member_gets_only_what_a_chunkserver_would_send_it(site):
     site.umount(point)
 
 
+@pytest.mark.release
 def test_warmup_follows_links_and_checks_the_cache(site):
     cache = site.root / "warmed"
     point = mount(site, cache, "cache_size=16MiB")

@@ -311,7 +311,7 @@ def test_a_well_mount_does_not_pass_for_a_healthy_cluster(cluster, mnt, capfd, m
     assert as_user(lambda: main(["status"])) == main(["status"]) != 0
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_status_and_doctor_answer_while_the_home_is_on_a_mount_that_waits_or_is_dead(fresh, monkeypatch):
     fresh.up()
     (home := fresh.point / "home").mkdir()

@@ -154,6 +154,7 @@ assert reader.read() == b"7"
 """
 
 
+@pytest.mark.release
 def test_client_goes_on_after_its_session_expired(fresh):
     fresh.up()
     fresh.kill("mds-1")

@@ -133,6 +133,7 @@ def change(top: Path, rng: random.Random, uid: int) -> None:
         os.lchown(new, uid, uid)
 
 
+@pytest.mark.in_ci("0-41000")
 @pytest.mark.parametrize("uid", [0, USER])
 @pytest.mark.parametrize("seed", range(int(os.environ.get("SHOAL_SIM_SEEDS", "1"))))
 def test_restore_after_random_history_equals_full_copy(cluster: Cluster, mnt: Path, run, uid: int, seed: int):

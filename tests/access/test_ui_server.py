@@ -60,6 +60,7 @@ def test_page_of_up_answers_only_its_own_address(fresh):
     assert "Traceback" not in fresh.logs()
 
 
+@pytest.mark.release
 def test_outage_before_the_first_look_is_not_dated_back_to_the_start(fresh):
     fresh.up()
     fresh.kill("mds")
@@ -102,7 +103,7 @@ def test_hard_links_count_once_in_the_rows_of_directories(fresh):
     assert sorted(row["counts_elsewhere"] for one in found for row in one["entries"]) == [False, True, True]
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_killed_mount_is_no_load(fresh):
     fresh.up()
     dying, names = fresh.mount("dying"), itertools.count()

@@ -19,6 +19,7 @@ READS_PYTHON = ["--inh-caps=+dac_read_search", "--ambient-caps=+dac_read_search"
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
 
 
+@pytest.mark.release
 def test_user_without_fuse_owns_and_fills_the_filesystem():
     def python(*arguments, code=0):
         command = [*AS_USER, *READS_PYTHON, sys.executable, *arguments]

@@ -301,6 +301,7 @@ def fits(path: Path) -> bool:
     return True
 
 
+@pytest.mark.release
 def test_a_target_that_reached_its_size_limit():
     require_fuse()
     with Cluster("--nodes", "1") as cluster:
@@ -316,6 +317,7 @@ def test_a_target_that_reached_its_size_limit():
             check_that_full_is_survived(cluster)
 
 
+@pytest.mark.release
 @pytest.mark.skipif(os.geteuid() != 0, reason="mounts a small disk")
 def test_a_target_whose_disk_is_full():
     require_fuse()

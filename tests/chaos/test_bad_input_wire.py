@@ -135,6 +135,7 @@ def test_a_mount_point_that_cannot_be_used(whole: Cluster, tmp_path: Path):
     assert file.read_bytes() == b"bytes"
 
 
+@pytest.mark.release
 def test_no_metadata_service_at_the_address(tmp_path: Path):
     point = tmp_path / "mnt"
     point.mkdir()

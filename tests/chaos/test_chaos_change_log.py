@@ -13,6 +13,8 @@ import time
 from functools import partial
 from pathlib import Path
 
+import pytest
+
 import shoalfs
 from harness.cluster import require_fuse
 from harness.commands import start_server
@@ -75,6 +77,7 @@ def tree_of(top):
     return {path: (one.st_ino, one.st_mode, one.st_size * stat.S_ISREG(one.st_mode)) for path, one in found.items()}
 
 
+@pytest.mark.release
 def test_replay_gives_the_tree_after_killed_leaders_and_mounts():
     require_fuse()
     require_hosts()

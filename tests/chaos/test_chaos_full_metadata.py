@@ -118,6 +118,7 @@ def fill(parent: Path, most: int) -> list[Path]:
     pytest.fail(f"{most} files had room")
 
 
+@pytest.mark.release
 def test_full_store_refuses_and_gets_empty():
     # In memory: thousands of syncs one after the other would take minutes on a busy disk.
     with tempfile.TemporaryDirectory(dir="/dev/shm") as memory, node(Path(memory)) as it:
@@ -196,6 +197,7 @@ def take_all(path: Path) -> None:
         os.fsync(file.fileno())
 
 
+@pytest.mark.release
 def test_node_waits_for_room_on_its_disk(small_disk: Path):
     filler = small_disk / "filler"
     with node(small_disk / "mds") as it:

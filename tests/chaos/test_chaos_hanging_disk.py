@@ -103,6 +103,7 @@ def freezer() -> Iterator[Freezer]:
         yield Freezer(point)
 
 
+@pytest.mark.release
 def test_a_disk_that_hangs_costs_its_target_and_nothing_else(tmp_path: Path):
     require_fuse()
     with freezer() as disk, Cluster("--nodes", "2") as cluster:

@@ -42,6 +42,7 @@ def test_a_metadata_service_killed_again_and_again(cluster: Cluster, load: Workl
     load.verify()
 
 
+@pytest.mark.in_ci("chunkserver-1")
 @pytest.mark.parametrize("victim", ["chunkserver-1", "chunkserver-2"])
 def test_work_goes_on_without_a_chunkserver_and_with_it_again(cluster: Cluster, load: Workload, victim: str):
     cluster.kill(victim)

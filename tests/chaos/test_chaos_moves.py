@@ -43,6 +43,7 @@ class Mover:
         self._thread.join()
 
 
+@pytest.mark.release
 def test_files_that_move_under_a_writer_lose_nothing(cluster: DataCluster):
     load = DataLoad(cluster, 2)
     mover = Mover(cluster)

@@ -6,6 +6,8 @@ import shutil
 import tomllib
 from pathlib import Path
 
+import pytest
+
 from harness.cluster import Cluster, shoal
 from harness.waits import wait_until
 
@@ -66,6 +68,7 @@ def test_cold_files_are_packed_read_checked_and_deleted(cluster: Cluster):
     wait_until(lambda: chunks_after_gc(cluster) == 0, "the chunks of removed files are deleted", 60)
 
 
+@pytest.mark.release
 def test_reads_go_on_when_another_server_takes_over(cluster: Cluster):
     add(cluster, "chunkserver-1")
     assert "is on standby" in add(cluster, "chunkserver-2")
@@ -80,6 +83,7 @@ def test_reads_go_on_when_another_server_takes_over(cluster: Cluster):
     assert cold(cluster)["node"] == "chunkserver-2"
 
 
+@pytest.mark.release
 def test_without_its_index_a_target_is_read_anew_and_deletes_again(cluster: Cluster):
     add(cluster, "chunkserver-1")
     files = {cluster.point / f"file-{number}": os.urandom(3 * MIB) for number in range(6)}
@@ -115,6 +119,7 @@ def test_one_command_makes_a_compressed_tier_whose_orphans_are_found(cluster: Cl
     assert as_others_see(cluster, files, "other") == files
 
 
+@pytest.mark.release
 def test_a_bucket_is_copied_scrubbed_and_drained_like_a_disk(cluster: Cluster):
     state, second = ("--state", cluster.state), cluster.root / "second"
 

@@ -31,6 +31,7 @@ def pools(cluster: Cluster) -> dict[str, dict[str, object]]:
     return {row["name"]: row for row in json.loads(cluster.run("pool", "list", "-o", "json", "--state", cluster.state))}
 
 
+@pytest.mark.release
 def test_more_copies_are_made_so_that_a_server_may_be_lost(three: Cluster):
     data = {three.point / "thin" / f"f{at}": Random(at).randbytes(700_000) for at in range(12)}
     for path, content in data.items():

@@ -10,6 +10,8 @@ from contextlib import ExitStack, contextmanager
 from itertools import count
 from pathlib import Path
 
+import pytest
+
 from harness.cluster import require_fuse
 from harness.daemons.data_cluster import data_cluster
 from harness.machine.hosts import require_hosts, run
@@ -57,6 +59,7 @@ def working(points: list[Path], name: str, lossy: set[int], own_s: float) -> Ite
     assert list(violations([*calls, *reader.calls], lossy, 10 * TTL_S, own_s))[:5] == []
 
 
+@pytest.mark.release
 def test_promises_hold_on_a_slow_link_and_under_two_faults():
     require_fuse()
     require_hosts()

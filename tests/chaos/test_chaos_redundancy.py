@@ -178,6 +178,7 @@ def test_a_node_is_drained_and_removed_under_load(three: Cluster, load: Workload
     three.fsck()
 
 
+@pytest.mark.release
 def test_a_target_is_added_and_the_old_one_removed_under_load(two: Cluster, tmp_path: Path):
     """Both belong to one running server, which is killed in between: the new disk is its own after that, too."""
     state = ("--state", two.state)

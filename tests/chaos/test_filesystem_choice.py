@@ -207,6 +207,7 @@ def state(a: Machine, name: str) -> list[object]:
     return [*found, a.run(f"find {TOP}/{name} -printf '%p %i\\n' | sort")]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("name", "meant", "cwd", "path", "option"),
     [
@@ -234,6 +235,7 @@ def test_each_command_acts_on_the_filesystem_that_is_meant_and_names_it(a, name,
     assert state(a, other) == before
 
 
+@pytest.mark.release
 def test_each_command_refuses_a_path_in_another_filesystem_than_the_option(a):
     prepare(a, "conflict", "main")
     before = [state(a, name) for name in NAMES]
@@ -296,6 +298,7 @@ def test_hold_covers_all_and_its_release_spares_another_hold(a):
     a.run("shoal gc release")
 
 
+@pytest.mark.release
 def test_ordinary_user_gets_main_unless_another_is_named(a):
     a.run("shoal mount -d --mkdir --wait 120 shoal/kv: /mnt/apart")
     for name in NAMES:

@@ -39,6 +39,7 @@ def machines():
         yield found
 
 
+@pytest.mark.release
 def test_new_disk_takes_the_place_of_a_failed_one(machines):
     a, _ = machines
     disk = os.open(a.path("/srv/disk1"), os.O_RDONLY)
@@ -61,6 +62,7 @@ def test_new_disk_takes_the_place_of_a_failed_one(machines):
     eventually(lambda: not a.run("losetup -j /srv/old.img"), "nothing has the old disk open")
 
 
+@pytest.mark.release
 def test_restores_and_removal_leave_nothing_waiting(machines):
     a, b = machines
     a.run("shoal dump /srv/dump")

@@ -199,6 +199,7 @@ def test_commands_refuse_mistakes(machines):
     assert [row["name"] for row in train.json("shoal filesystem list")] == ["main", "kv"]
 
 
+@pytest.mark.release
 def test_filesystem_that_is_not_mounted_is_an_error_and_never_empty(machines):
     a, train, _ = machines
     store(train, "/mnt/shoal/kv/kept", b"1")
@@ -227,6 +228,7 @@ def test_filesystem_that_is_not_mounted_is_an_error_and_never_empty(machines):
     assert train.path("/mnt/shoal/kv/kept").read_bytes() == b"1"
 
 
+@pytest.mark.release
 def test_restricted_client_gains_nothing_and_revocations_outlast_the_first(machines):
     a, train, guest = machines
     mount = "shoal mount -d --wait 30 shoal/kv: /mnt/shoal"

@@ -33,6 +33,7 @@ def nemesis(group: MdsGroup) -> Nemesis:
     return Nemesis(group, Load(group), seed=1)
 
 
+@pytest.mark.release
 def test_killed_and_stopped_processes(group: MdsGroup, nemesis: Nemesis):
     nemesis.kill_leader()
     nemesis.pause_leader()
@@ -52,6 +53,7 @@ def has_led(group: MdsGroup, load: Load, host: Host) -> bool:
     return False
 
 
+@pytest.mark.release
 def test_cut_networks(group: MdsGroup, nemesis: Nemesis):
     nemesis.cut_leader()
     nemesis.cut_one_way()
@@ -82,6 +84,7 @@ def wait_for_line(group: MdsGroup, text: str, *hosts: Host) -> None:
     wait_until(lambda: all(text in group.log(host.name) for host in hosts), f"{len(hosts)} nodes say: {text}", 120.0)
 
 
+@pytest.mark.release
 def test_a_node_with_a_full_disk_waits_and_the_others_go_on(group: MdsGroup, nemesis: Nemesis):
     leader = group.leader()
     filler = leader.fill_disk()
@@ -94,6 +97,7 @@ def test_a_node_with_a_full_disk_waits_and_the_others_go_on(group: MdsGroup, nem
     check_all(group, nemesis.load, was_full=True)
 
 
+@pytest.mark.release
 def test_full_disks_of_a_majority_stall_the_group_losing_nothing(group: MdsGroup, nemesis: Nemesis):
     full = group.followers()
     fillers = [host.fill_disk() for host in full]
@@ -105,6 +109,7 @@ def test_full_disks_of_a_majority_stall_the_group_losing_nothing(group: MdsGroup
     check_all(group, nemesis.load, was_full=True)  # one of them may have been elected as it filled
 
 
+@pytest.mark.release
 def test_clocks_that_jump():
     """The wall clocks of all three, hours forth and back, each at another moment. What is stamped never goes back."""
     library = next(iter(_faketime()), None)
@@ -144,6 +149,7 @@ def _faketime() -> list[str]:
 
 
 # --- bad input -------------------------------------------------------------------------------------------------------
+@pytest.mark.release
 def test_lost_disk_and_foreign_log_are_refused_by_the_group(group: MdsGroup, nemesis: Nemesis):
     follower = group.followers()[0]
     group.kill(follower)
@@ -186,6 +192,7 @@ def _shoal() -> list[str]:
     return [sys.executable, "-m", "shoalfs"]
 
 
+@pytest.mark.release
 def test_garbage_on_the_raft_port_disturbs_nobody(group: MdsGroup, nemesis: Nemesis):
     """Without a certificate nobody gets further than the handshake; so the same again from a host that has one."""
     script = group.root / "garbage.py"

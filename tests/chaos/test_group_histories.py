@@ -59,6 +59,7 @@ def group() -> Iterator[Group]:
         group.close()
 
 
+@pytest.mark.release
 def test_peers_added_to_a_node_with_data_do_not_outvote_it(group: Group) -> None:
     group.configure("a")
     group.run("a")
@@ -82,6 +83,7 @@ def test_peers_added_to_a_node_with_data_do_not_outvote_it(group: Group) -> None
         wait_for(group, voting(*members), f"{name} votes")
 
 
+@pytest.mark.release
 def test_two_founders_lose_their_disks_before_they_have_met(group: Group) -> None:
     for name in "abc":
         group.configure(name, *"abc")
@@ -93,6 +95,7 @@ def test_two_founders_lose_their_disks_before_they_have_met(group: Group) -> Non
     wait_for(group, voting(1, 2, 3), "they have found each other")
 
 
+@pytest.mark.release
 def test_founders_that_return_empty_do_not_outvote_the_last_one(group: Group) -> None:
     for name in "abc":
         group.configure(name, *"abc")
@@ -109,6 +112,7 @@ def test_founders_that_return_empty_do_not_outvote_the_last_one(group: Group) ->
     assert group.processes["a"].poll() is None
 
 
+@pytest.mark.release
 def test_who_joined_before_a_restore_is_told_to_join_again(group: Group) -> None:
     """One node is restored as docs/operations/backup.md says, and the other was forgotten: it runs on, and calls the
     first."""

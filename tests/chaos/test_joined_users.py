@@ -51,6 +51,7 @@ def install_for_all(machine):
         machine.run(f"mount --rbind '/run/open{directory}' '{directory}'")
 
 
+@pytest.mark.release
 def test_user_of_a_joined_client_has_the_rights_of_its_mount(make_machines):  # noqa: F811
     server, train1 = make_machines("server", "train1")
     server.run("shoal up /mnt/shoal -d")

@@ -64,6 +64,7 @@ def test_cluster_of_one_machine_grows_and_renews_its_certificates_by_itself(make
     assert server.files() == {"var/lib/shoalfs/" + part for part in ("conf", "data", "log", "run", "sock")}
 
 
+@pytest.mark.release
 def test_status_and_doctor_name_a_wrong_clock_name_and_authority(make_machines):
     a, other = make_machines("a", "other")
     for machine in (a, other):
@@ -104,6 +105,7 @@ def test_client_token_warns_of_full_access_and_readmit_keeps_grants(make_machine
     assert server.attempt("shoal cluster token create client").stderr == ""
 
 
+@pytest.mark.release
 def test_server_that_joins_later_gets_the_cipher_and_status_names_one_without_it(make_machines):
     a, b = make_machines("a", "b")
     a.run("shoal cluster init --disk /srv/disk1 --replicas 1")
@@ -122,6 +124,7 @@ def test_server_that_joins_later_gets_the_cipher_and_status_names_one_without_it
     eventually(lambda: "accept keys below 256 bits: b:" in a.attempt("shoal status").stdout, "status names it")
 
 
+@pytest.mark.release
 def test_interrupted_replace_and_rejoin_can_be_finished(make_machines):
     a, b = make_machines("a", "b")
     b.run(a.run("shoal cluster init --disk /srv/disk1 --replicas 1"))
@@ -148,6 +151,7 @@ def test_interrupted_replace_and_rejoin_can_be_finished(make_machines):
     assert len(b.run("ls -d /var/lib/shoalfs/mds/before-restore-*/store").split()) == 1
 
 
+@pytest.mark.release
 def test_a_reader_joins_with_one_command_is_not_needed_and_is_removed(make_machines):
     a, b = make_machines("a", "b")
     join = a.run("shoal cluster init --disk /srv/disk1 --replicas 1")
@@ -169,6 +173,7 @@ def test_a_reader_joins_with_one_command_is_not_needed_and_is_removed(make_machi
     assert a.json("shoal status")["readers"] == []
 
 
+@pytest.mark.release
 def test_stop_keeps_quorum_and_last_copy_and_an_announced_server_is_awaited(make_machines):
     a, b, c, d = make_machines("a", "b", "c", "d")
     a.run("shoal cluster init --disk /srv/disk1")

@@ -74,6 +74,7 @@ class Job:
             self.steps += 1
 
 
+@pytest.mark.release
 def test_job_goes_through_cuts_of_ports_and_of_a_switch(make_site):
     switches, a, b, gpu = make_site("a", "b", "gpu")  # a quorum needs both nodes, and a write both chunkservers
     join = a.run(f"shoal cluster init --disk /srv/disk1 {switches.options(a.host)}")
@@ -132,6 +133,7 @@ def test_job_goes_through_cuts_of_ports_and_of_a_switch(make_site):
     assert stored_bytes(b.path("/mnt/shoal/moved")) == DATA
 
 
+@pytest.mark.release
 def test_path_that_carries_no_data_is_left_and_named(make_site):
     switches, server, gpu = make_site("server", "gpu")
     for machine in (server, gpu):
@@ -164,6 +166,7 @@ def test_path_that_carries_no_data_is_left_and_named(make_site):
     assert stored_bytes(server.path("/mnt/shoal/large")) == DATA
 
 
+@pytest.mark.release
 def test_only_server_gets_a_port_in_its_subnet_and_moves(make_site):
     switches, server, gpu = make_site("server", "gpu", one_subnet=True)
     first, second = (switches.address(server.host, rail) for rail in RAILS)

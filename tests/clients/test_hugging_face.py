@@ -202,6 +202,7 @@ def test_weights_of_a_private_run_stay_private(jobs):
     assert (jobs.newest() / "model.safetensors").stat().st_mode & 0o777 == 0o600
 
 
+@pytest.mark.release
 def test_best_checkpoint_outlasts_rotation_and_a_kill_and_is_loaded_in_the_end(jobs):
     options = "save_total_limit=1, eval_strategy='steps', eval_steps=4, load_best_model_at_end=True"
     program = BEST + changed(TRAINING, "save_total_limit=2", options)
@@ -251,6 +252,7 @@ def test_saving_at_a_signal_is_refused_with_several_ranks(jobs):
     assert jobs.run(program, program) == [0, 0]
 
 
+@pytest.mark.release
 def test_subclass_that_is_killed_after_trainer_has_saved_resumes_from_the_checkpoint_before(jobs):
     other = "class Other(transformers.Trainer):\n    def _save_checkpoint(self, model, trial):\n"
     other += "        super()._save_checkpoint(model, trial)\n"
@@ -272,6 +274,7 @@ def test_kill_while_the_only_checkpoint_is_saved_anew_leaves_it_to_resume_from(j
     assert (jobs.newest().name, len(jobs.names())) == ("checkpoint-12", len(FINISHED))
 
 
+@pytest.mark.in_ci("12")
 @pytest.mark.parametrize("steps", [12, 16])
 def test_kill_while_the_best_checkpoint_is_saved_anew_leaves_it_and_the_newest(jobs, steps):
     options = "save_total_limit=2, eval_strategy='steps', eval_steps=4, load_best_model_at_end=True"
@@ -339,6 +342,7 @@ def test_whole_checkpoint_of_a_plain_trainer_is_not_replaced(jobs):
     assert jobs.run(changed(plain, "PublishingTrainer(", "Trainer(") + raising(TRAINING, "never replaced")) == [0]
 
 
+@pytest.mark.in_ci("ranks_library_adds_files_afterwards", "library_skips_saves", "step_that_is_saved_again_*")
 @pytest.mark.parametrize(
     "way", [pytest.param(way, marks=pytest.mark.release if at % 3 else ()) for at, way in enumerate(WAYS)]
 )

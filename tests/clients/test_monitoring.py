@@ -116,6 +116,7 @@ def check_bundle(cluster, path):
     assert {"mds 1", "chunkserver-1"} <= silent
 
 
+@pytest.mark.release
 def test_prometheus_follows_a_cluster_through_failures(tmp_path):
     require_fuse()
     with Cluster("--mds", "3", "--metrics", NODES[0]) as cluster, prometheus(tmp_path):

@@ -93,6 +93,7 @@ def test_rclone_syncs_both_ways(run, s3, bucket, tree, tmp_path):
     assert not (bucket / "t").exists()
 
 
+@pytest.mark.release
 def test_s3cmd(run, s3, bucket, tree, tmp_path):
     host = s3.endpoint.removeprefix("http://")
     config = tmp_path / "s3cfg"

@@ -45,6 +45,7 @@ def killed(arguments, has_begun, log):
         process.wait()
 
 
+@pytest.mark.release
 def test_sync_that_is_killed_and_repeated_ends_with_equal_trees(store, there, tmp_path):
     client, options = store
     source, url = make(tmp_path / "source", large_bytes=18_000_000), f"s3://{BUCKET}/year=2026"

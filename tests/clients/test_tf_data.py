@@ -72,6 +72,7 @@ def test_ranks_without_a_rank_are_refused(file_dataset):
         file_dataset(["/one", "/two"], ranks=2)
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("file_dataset")
 def test_strategies_give_each_file_once(cluster, here, data, tmp_path):
     offline = ["unshare", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "-"]
@@ -121,6 +122,7 @@ print("ends", flush=True)
 """
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("file_dataset")
 def test_process_exits_while_tensorflow_reads_ahead():
     with subprocess.Popen([sys.executable, "-c", EXITS_DURING_A_READ], stdout=subprocess.PIPE) as process:

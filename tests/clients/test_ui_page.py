@@ -92,6 +92,7 @@ def test_a_loss_is_shown_and_marks_its_client_until_it_is_acknowledged():
         cluster.umount("losing", may_have_lost=True)
 
 
+@pytest.mark.release
 def test_space_shows_soft_limits_the_age_of_its_figures_and_a_way_up():
     with opened() as (cluster, page):
         (directory := cluster.point / "team/run").mkdir(parents=True)
@@ -123,6 +124,7 @@ def test_space_shows_soft_limits_the_age_of_its_figures_and_a_way_up():
         expect(page).to_have_title("at risk · shoalfs")
 
 
+@pytest.mark.release
 def test_advice_fits_a_job_that_creates_files_and_a_server_that_is_down():
     with opened() as (cluster, page):
         page.keyboard.press("3")
@@ -157,6 +159,7 @@ def test_verdict_is_for_the_busiest_mount_until_a_row_is_clicked():
             expect(chosen).to_contain_text(str(cluster.point))
 
 
+@pytest.mark.release
 def test_outage_keeps_its_beginning_when_the_server_of_the_page_restarts():
     with opened() as (cluster, page):
         cluster.kill("mds")
@@ -234,6 +237,7 @@ def test_cluster_of_three_machines_is_healthy_until_one_stops():
                 server.terminate()
 
 
+@pytest.mark.release
 def test_worst_filesystem_is_named_and_nothing_looks_current_that_is_not():
     require_hosts()
     with closing(Hosts(1, disk_mib=1024)) as hosts, ExitStack() as stack:

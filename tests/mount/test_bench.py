@@ -19,6 +19,7 @@ def own():
         yield cluster
 
 
+@pytest.mark.release
 def test_two_mounts_meet_and_report_the_shares_of_the_servers(own):
     options = ["--machines", "2", "--processes", "2", "--seconds", "0.1", "--size", "8MiB", "--json"]
     (own.point / "bench").mkdir()

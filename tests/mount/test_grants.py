@@ -74,6 +74,7 @@ def listed(site, name):
     return next((client["grants"] for client in clients if client["name"] == name), None)
 
 
+@pytest.mark.in_ci("")
 @pytest.mark.parametrize("options", ["", ",replication=chain"])
 def test_narrowed_mount_works_as_any_other(site, top, options):
     name = site.machine()

@@ -139,6 +139,7 @@ def patient(site):
         site.umount(point)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("kind", "uid"), [("squash", 0), ("ranges", 1000)])
 def test_ordinary_calls_in_a_private_directory_need_few_requests(site, patient, kind, uid):
     costly = {}
@@ -154,6 +155,7 @@ def described(top):
     return {name: [*one[:2], *one[3:7], one.st_mtime_ns] for name, one in found.items()}
 
 
+@pytest.mark.in_ci("squash-0", "ranges-1000", "all-1000")
 @pytest.mark.parametrize("uid", [0, 1000])
 @pytest.mark.parametrize("kind", GRANTS)
 def test_attributes_before_the_commit_are_those_after_it(site, kind, uid):
@@ -186,6 +188,7 @@ def test_attributes_before_the_commit_are_those_after_it(site, kind, uid):
     assert {one.lstat().st_uid for one in stored.rglob("*")} == {user if uid else root}
 
 
+@pytest.mark.in_ci("squash")
 @pytest.mark.parametrize("kind", ["squash", "all"])
 def test_call_that_the_leader_would_refuse_fails_under_leases_too(site, kind):
     """The kernel allows root all of them, while the mount holds the leases for another user."""
@@ -228,6 +231,7 @@ def test_call_that_the_leader_would_refuse_fails_under_leases_too(site, kind):
     assert described(top) == described(site.there / kind / "refusals")
 
 
+@pytest.mark.in_ci("ranges")
 @pytest.mark.parametrize("kind", ["ranges", "all"])
 def test_user_outside_the_ranges_changes_own_files_and_no_others(site, kind):
     stored, here = (point / kind / "outsiders" for point in (site.whole, site.here))

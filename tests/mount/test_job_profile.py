@@ -84,6 +84,7 @@ def profiled(point: Path, script: str) -> dict:
     return json.loads(done.stdout)
 
 
+@pytest.mark.release
 def test_one_reader_is_advised_more_workers(own):
     with slow_mount(own) as point:
         found = profiled(point, f"{READ} bs=16k if=large/0")
@@ -105,6 +106,7 @@ def test_epochs_beyond_memory_are_advised_a_cache(own):
     assert (found["cause"], "cache=" in found["command"]) == ("rereads", True)
 
 
+@pytest.mark.release
 def test_cold_files_are_advised_a_warmup_that_works(own):
     own.run("target", "add", "--object", f"file://{own.root}/bucket", "--pool", "cold", "--state", own.state)
     own.run("tier", "move", "-r", own.point / "cold", "cold")
@@ -117,6 +119,7 @@ def test_cold_files_are_advised_a_warmup_that_works(own):
     own.run("warmup", "--check", own.point / "cold")
 
 
+@pytest.mark.release
 def test_frozen_files_come_from_the_nodes_cache_the_second_time(own):
     require_erofs()
     own.run("dataset", "create", "small:v1", own.point / "small", "--state", own.state)
@@ -230,6 +233,7 @@ def python(program: str) -> str:
     return f"{sys.executable} -P -c '{program}'"  # imports do not search the mount
 
 
+@pytest.mark.release
 def test_polled_lock_is_the_limit_unless_the_job_works(own):
     """The pauses grow with the calls, so that a slow mount is no limit either."""
     program = """
@@ -251,6 +255,7 @@ def in_turn(command: str, *directories: Path) -> str:
     return f"for n in $(seq 60); do for at in {shlex.join(map(str, directories))}; do {command}; n=x$n; done; done"
 
 
+@pytest.mark.release
 def test_directory_is_shared_only_with_another_mount(own):
     (own.point / "jobs/shared").mkdir(parents=True)
     with slow_mount(own) as point:
@@ -276,6 +281,7 @@ def test_file_that_another_mount_writes_too_is_named_with_its_counts(own):
     assert found["files"][0]["contended"]["recalls"] > 0 < found["files"][0]["contended"]["waits"]
 
 
+@pytest.mark.release
 def test_blocked_job_with_a_direct_client_is_unknown(own):
     program = f"""
 import time; began = time.time()
@@ -286,6 +292,7 @@ with shoalfs.connect(state="{own.state}"), open("job.log", "w"): threading.Event
     assert (found["cause"], "Python client" in found["finding"]) == ("unknown", True)
 
 
+@pytest.mark.release
 def test_kernel_that_hides_waits_gives_unknown(own, monkeypatch):
     read = threads._read
     monkeypatch.setattr(threads, "_read", lambda thread, name: b"0" if name == "wchan" else read(thread, name))

@@ -124,6 +124,7 @@ def points(cluster: Cluster, request: pytest.FixtureRequest) -> Iterator[list[Pa
             cluster.umount(name)
 
 
+@pytest.mark.in_ci("")
 def test_requests_recalls_and_log_entries_of_each_call(cluster: Cluster, mnt: Path, points: list[Path]):
     too_many = {}
     for number, (title, row) in enumerate(ROWS.items()):

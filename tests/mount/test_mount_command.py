@@ -11,6 +11,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from harness.cluster import UNKNOWN_CHUNK_GRACE_S, Cluster, shoal
 from harness.waits import sync
 
@@ -130,6 +132,7 @@ def test_a_purge_removes_the_mount_point_that_up_made(fresh: Cluster):
     assert not fresh.point.exists()
 
 
+@pytest.mark.release
 def test_a_mount_says_at_once_why_it_waits(tmp_path: Path):
     deaf = socket.socket()  # has the port, so that nobody else gets it, and does not listen
     deaf.bind(("127.0.0.1", 0))
@@ -192,6 +195,7 @@ def heed_interrupts() -> None:
     signal.signal(signal.SIGINT, signal.SIG_DFL)
 
 
+@pytest.mark.release
 def test_up_in_the_foreground_ends_with_ctrl_c(fresh: Cluster):
     command = [sys.executable, "-m", "shoalfs", "up", fresh.point, "--state", fresh.state, "--mkdir"]
     staying = subprocess.Popen(

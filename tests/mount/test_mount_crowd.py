@@ -30,6 +30,7 @@ def test_crowd_finds_each_promise_kept(route, seed):
     run(seed, rounds_of(seed, CROWD_SEEDS.get(seed, 10)), route=route)
 
 
+@pytest.mark.in_ci("None-untraced")
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("blind", BLIND)
 @pytest.mark.parametrize("seed", [None, *(pytest.param(seed, marks=pytest.mark.release) for seed in CROWD_SEEDS)])

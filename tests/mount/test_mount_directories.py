@@ -4,6 +4,8 @@ import os
 from itertools import islice
 from pathlib import Path
 
+import pytest
+
 from harness.posix.libc import DirStream
 from harness.routes import choice
 
@@ -45,6 +47,7 @@ def test_dot_and_dot_dot_are_listed_once(mnt: Path):
     assert sorted(names) == [b".", b"..", b"f"]
 
 
+@pytest.mark.release
 def test_large_listing_is_complete_during_concurrent_changes(mnt: Path):
     """Entries that are there from begin to end appear exactly once; others at most once."""
     names = fill(mnt, MANY)
@@ -123,6 +126,7 @@ def test_a_listing_has_current_sizes(mnt: Path):
         assert [entry.stat().st_size for entry in os.scandir(mnt)] == [100_005]
 
 
+@pytest.mark.release
 def test_listing_ends_although_its_reader_renames_entries(mnt: Path):
     """More names than a page with attributes has."""
     names = [*map(os.fsdecode, fill(mnt, 1_100))]

@@ -5,6 +5,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from harness.posix import exerciser
 from harness.posix.exerciser import SIZE_BYTES_MAX, Exerciser
 from harness.routes import choice
@@ -12,6 +14,7 @@ from harness.routes import choice
 route, session_cluster = choice.route, choice.session_cluster
 
 
+@pytest.mark.in_ci("fast-1", "plain-2")
 @choice.divided("seed", [1, 2, 3])
 def test_one_file_is_what_a_buffer_would_be(mnt: Path, seed: int):
     Exerciser(str(mnt / "file"), seed).run(700)
@@ -22,6 +25,7 @@ def test_one_file_on_two_mounts_is_what_a_buffer_would_be(mnt: Path, there: Path
     Exerciser(str(mnt / "file"), 4, [str(there / "file")], size_bytes).run(300)
 
 
+@pytest.mark.release
 def test_files_of_several_processes_are_not_mixed_up(mnt: Path):
     children = [
         subprocess.Popen([sys.executable, exerciser.__file__, str(mnt / f"file{seed}"), "400", str(seed)])

@@ -96,6 +96,7 @@ def test_fifty_kills_are_only_pauses(cluster: Cluster, mnt: Path, tmp_path: Path
         assert held.status.takeovers == 50
 
 
+@pytest.mark.release
 def test_kills_between_records_change_no_result_of_several_programs(held: Held, mnt: Path, switch: Path):
     def work(seed: int) -> None:
         for is_round in mirrored([held.point / str(seed), mnt / str(seed)], Path(local, str(seed)), seed):
@@ -108,6 +109,7 @@ def test_kills_between_records_change_no_result_of_several_programs(held: Held, 
         list(pool.map(work, range(4)))
 
 
+@pytest.mark.in_ci("commit-command", "ordered-reply")
 @pytest.mark.parametrize(
     ("held", "moment"), [("commit", "reply"), ("commit", "command"), ("ordered", "reply")], indirect=["held"]
 )
@@ -139,6 +141,7 @@ def test_a_request_that_comes_again_is_applied_once(held: Held, mnt: Path, switc
     wait_until(lambda: opens_of(held) == 0, "handles that the kernel never got are released")
 
 
+@pytest.mark.in_ci("reply")
 @pytest.mark.parametrize("moment", ["reply", "command"])
 def test_a_write_that_comes_again_has_its_own_flags(held: Held, mnt: Path, switch: Path, opened, moment: str):
     flags = libc.RWF_DSYNC * (moment == "command")  # or the writes would send none
@@ -239,6 +242,7 @@ def test_times_that_were_set_on_an_open_new_file_survive(held: Held, mnt: Path, 
     assert {(one.st_atime_ns, one.st_mtime_ns) for one in map(os.stat, (mnt / "d").iterdir())} == {(1, 2)}
 
 
+@pytest.mark.in_ci("close")
 @pytest.mark.parametrize("end", ["fsync", "close", "closed before"])
 def test_times_that_a_program_has_seen_outlast_a_takeover(held: Held, mnt: Path, end: str):
     moved = {}
@@ -482,6 +486,7 @@ def test_a_handover_replaces_both_programs_and_keeps_all(held: Held, mnt: Path, 
     assert is_locked(mnt / "f", fcntl.flock)
 
 
+@pytest.mark.release
 def test_a_handover_brings_in_the_environment_of_its_command(held: Held, tmp_path: Path):
     (tmp_path / "beside/bin").mkdir(parents=True)
     for name in ("pyvenv.cfg", "lib", "bin/python"):
@@ -492,6 +497,7 @@ def test_a_handover_brings_in_the_environment_of_its_command(held: Held, tmp_pat
     assert Path(f"/proc/{held.status.server}/cmdline").read_text().startswith(f"{command[0]}\0")
 
 
+@pytest.mark.release
 def test_a_handover_that_keeps_the_old_environment_fails(cluster: Cluster, tmp_path: Path):
     """As a holder of 0.10.0 does."""
     (tmp_path / "old/bin").mkdir(parents=True)

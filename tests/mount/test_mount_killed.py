@@ -300,6 +300,7 @@ def inherited(log: Path) -> list[int]:
     return [*map(int, re.findall(r"committing its last (\d+) changes", log.read_text()))]
 
 
+@pytest.mark.in_ci("server after a batch-0", "leader and server-0")
 @pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(3, quick=0))
 @pytest.mark.parametrize("event", ["server", "server after a batch", "successor after a batch", "leader and server"])

@@ -7,6 +7,8 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import pytest
+
 from harness.cluster import Cluster
 from harness.faults.held import Held, needs_resend
 from harness.machine import many_processors
@@ -60,6 +62,7 @@ def until_received_by_threads(point: Path, pid: int) -> None:
         wait_until(are_received, "receivers read WRITEs")
 
 
+@pytest.mark.release
 def test_a_checkpoint_during_an_epoch_keeps_both_right(cluster: Cluster, mnt: Path):
     (mnt / "set").mkdir()
     for number in range(SAMPLES):

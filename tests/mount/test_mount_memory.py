@@ -12,6 +12,7 @@ from harness.workloads import pressure
 MIB = 1 << 20
 
 
+@pytest.mark.release
 @needs_resend
 def test_readers_a_walk_and_a_writer_fit_a_cgroup_of_the_ceiling(fresh: Cluster):
     """With the lowest ceiling."""

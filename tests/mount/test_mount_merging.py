@@ -5,6 +5,8 @@ import os
 from pathlib import Path
 from random import Random
 
+import pytest
+
 from harness.cluster import Cluster
 from harness.waits import wait_until
 
@@ -27,6 +29,7 @@ def append(path: Path, data: bytes) -> None:
             os.fsync(file.fileno())
 
 
+@pytest.mark.release
 def test_a_log_of_synced_lines_is_in_few_pieces(cluster: Cluster, mnt: Path):
     head = Random(1).randbytes(50_000)
     (mnt / "log").write_bytes(head)
@@ -63,6 +66,7 @@ def test_two_mounts_append_and_read_meanwhile(cluster: Cluster, mnt: Path, there
     assert (there / "log").stat().st_mtime_ns == (mnt / "log").stat().st_mtime_ns == written_ns
 
 
+@pytest.mark.release
 def test_small_writes_all_over_a_file_between_syncs(cluster: Cluster, mnt: Path):
     chance = Random(2)
     data = bytearray(Random(3).randbytes(300_000))

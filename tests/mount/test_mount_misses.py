@@ -72,6 +72,7 @@ def test_misses_need_no_python_and_changes_are_seen(cluster: Cluster, mnt: Path,
             assert seen(here / str(number)) == seen(mnt / str(number)), number
 
 
+@pytest.mark.release
 def test_a_missed_file_of_many_extents_is_read_without_python(cluster: Cluster, mnt: Path):
     fill(cluster, mnt.name)
     os.setxattr(mnt, "trusted.shoal.chunk_bytes", b"65536")
@@ -84,6 +85,7 @@ def test_a_missed_file_of_many_extents_is_read_without_python(cluster: Cluster, 
         assert python_requests("lookup", "open", "read") == entered
 
 
+@pytest.mark.release
 @needs_resend
 def test_a_successor_answers_a_lookup_that_waited_for_a_reader(cluster: Cluster, mnt: Path):
     fill(cluster, mnt.name)
@@ -97,6 +99,7 @@ def test_a_successor_answers_a_lookup_that_waited_for_a_reader(cluster: Cluster,
         until_native(here, 120)
 
 
+@pytest.mark.release
 def test_a_stopped_reader_costs_a_retry_elsewhere():
     """Consecutive sessions prefer different readers, so one of them meets the stopped one."""
     with Cluster("--mds", "3") as cluster:

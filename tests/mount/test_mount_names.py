@@ -23,6 +23,7 @@ def mnt(mnt: Path, blind_root: Path | None) -> Path:
     return mnt if blind_root is None else blind_root / mnt.name
 
 
+@pytest.mark.in_ci("*-seen")
 def test_a_directory_is_made_and_removed(mnt: Path):
     (mnt / "d").mkdir()
     assert stat.S_ISDIR((mnt / "d").stat().st_mode)
@@ -84,6 +85,7 @@ def test_a_removed_directory_that_is_open_takes_no_names(mnt: Path):
     os.close(fd)
 
 
+@pytest.mark.in_ci("paced-seen")
 def test_deep_paths(mnt: Path):
     depth = 200
     fd = os.open(mnt, os.O_RDONLY)
@@ -101,6 +103,7 @@ def test_deep_paths(mnt: Path):
 # --- what a name may be ----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.in_ci("*-seen-*")
 @pytest.mark.parametrize("name", [b"n" * 255, b"\xff\xfe\x80", b"new\nline", b" ", b"-rf", "naïve".encode(), b"a\\b"])
 def test_any_bytes_but_slash_and_nul_are_a_name(mnt: Path, name: bytes):
     path = os.path.join(os.fsencode(mnt), name)

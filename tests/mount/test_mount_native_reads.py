@@ -64,6 +64,7 @@ def here(cluster: Cluster, mnt: Path) -> Iterator[Path]:
         yield root / mnt.name
 
 
+@pytest.mark.in_ci("")
 @pytest.mark.parametrize("options", ["", "memory=256MiB"])
 def test_reads_have_the_bytes_of_the_last_change_elsewhere(cluster: Cluster, mnt: Path, content: bytes, options: str):
     chance, expected = random.Random(1), bytearray(content)
@@ -147,6 +148,7 @@ def test_a_recall_that_meets_a_read_leaves_no_old_page(cluster: Cluster, mnt: Pa
         assert os.pread(file.fileno(), 3, AT) == b"new"
 
 
+@pytest.mark.release
 def test_a_read_whose_disk_hangs_comes_from_the_server(cluster: Cluster, mnt: Path, content: bytes, tmp_path: Path):
     gate = Gate(tmp_path)
     with (

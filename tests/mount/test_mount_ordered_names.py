@@ -111,6 +111,7 @@ def test_a_killed_mount_leaves_all_that_was_synced_and_a_beginning_of_the_rest(f
     fresh.down()
 
 
+@pytest.mark.release
 def test_a_cluster_keeps_durable_names_until_its_operator_changes_that(fresh: Cluster):
     fresh.up()
     assert commands_for_directories(fresh, fresh.point / "new") < COUNT

@@ -55,6 +55,7 @@ def waits_in_fuse(program):
         return wchan.read() == "request_wait_answer"
 
 
+@pytest.mark.release
 def test_programs_that_wait_for_the_leader_can_be_killed_and_cost_others_nothing(fresh):
     fresh.up()
     other, point = fresh.point, fresh.mount("waiting", "names=durable")
@@ -161,7 +162,7 @@ def test_killed_worker_costs_its_parent_no_store_to_a_mapping(fresh):
     fresh.umount("waiting")
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_page_that_the_limit_has_abandoned_is_not_read_without_its_stores(fresh):
     fresh.up()
     point = fresh.mount("soft", "outage_limit_ms=1000")

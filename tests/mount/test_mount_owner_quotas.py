@@ -72,6 +72,7 @@ def written_first(_):
     os.unlink("temporary")
 
 
+@pytest.mark.in_ci("trash")
 @pytest.mark.parametrize("retention", ["0", "7d"], ids=["no trash", "trash"])
 def test_temporary_files_count_while_they_are_open(limited, retention):
     operate(limited, "trash", "retention", retention)

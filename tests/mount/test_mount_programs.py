@@ -153,6 +153,7 @@ def make_wheel(path: Path) -> None:
             archive.writestr(name, text)
 
 
+@pytest.mark.release
 def test_pip_installs_into_a_virtual_environment(mnt: Path):
     wheel = mnt / "tiny_package-1.0-py3-none-any.whl"
     make_wheel(wheel)
@@ -177,6 +178,7 @@ connection.close()
 """
 
 
+@pytest.mark.in_ci("wal")
 @pytest.mark.parametrize("journal", ["wal", "delete"])
 def test_sqlite_with_several_processes(mnt: Path, journal: str):
     path = mnt / "data.db"

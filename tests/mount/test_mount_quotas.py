@@ -151,6 +151,7 @@ def test_small_limit_on_files_is_exact(limited, top):
     (top / "d").mkdir()
 
 
+@pytest.mark.release
 def test_files_made_under_a_lease_up_to_the_limit_are_all_there(limited, top):
     """The first files are made by the native extension, which has to stop in time."""
     limit_bytes = TIGHT_BYTES + 4 * MIB

@@ -38,6 +38,7 @@ def test_short_races(cluster, mnt):
     race(cluster, mnt, 1, *SURROUNDINGS["eight receivers"])
 
 
+@pytest.mark.in_ci("starved threads")
 @pytest.mark.parametrize("surroundings", [name for name in SURROUNDINGS if name != "eight receivers"])
 def test_short_races_in_other_surroundings(cluster, mnt, surroundings):
     race(cluster, mnt, 1, *SURROUNDINGS[surroundings])
@@ -49,6 +50,7 @@ def test_long_races(cluster, mnt, surroundings):
     race(cluster, mnt, 3.5, *SURROUNDINGS[surroundings])
 
 
+@pytest.mark.in_ci("eight receivers")
 @pytest.mark.parametrize("surroundings", ["eight receivers", "PID namespace", "long timeouts"])
 def test_races_of_writers_on_both_mounts(cluster, mnt, surroundings):
     options, own_pids, words = SURROUNDINGS[surroundings]

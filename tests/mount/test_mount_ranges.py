@@ -105,6 +105,7 @@ def test_many_pieces_are_written_over_and_punched_out(mnt: Path):
 # --- fallocate -------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.in_ci("3-True-*", "16-False-*", "17-True-100000")
 @SIZES
 @pytest.mark.parametrize("committed", [True, False])
 @pytest.mark.parametrize("mode", [PUNCH | KEEP, ZERO, ZERO | KEEP])

@@ -38,6 +38,7 @@ def test_nolock_keeps_locks_on_the_machine(cluster: Cluster, mnt: Path):
         assert failing(lambda: path.open("r+b")) == errno.EROFS
 
 
+@pytest.mark.in_ci("attributes")
 @pytest.mark.skipif(os.geteuid() != 0, reason="NOT TESTED: needs root")
 @pytest.mark.parametrize("having", ["nothing", "lists", "attributes"])
 def test_later_epoch_of_another_user_needs_no_python(cluster: Cluster, mnt: Path, having: str):

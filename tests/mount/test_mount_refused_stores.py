@@ -201,6 +201,7 @@ def test_refusal_of_pages_outlasts_a_takeover(limited, tmp_path):
         limited.umount(held.name, may_have_lost=True)
 
 
+@pytest.mark.release
 def test_mount_that_ends_beside_a_refused_mapping_fails(limited, tmp_path):
     top = prepared(limited, limited.mount("ending") / tmp_path.name)
     with filled(top / "limited/run/array"):

@@ -124,6 +124,7 @@ def test_a_restricted_mount_reads_natively_at_random_and_in_order(site):
         assert python_requests("read") == before
 
 
+@pytest.mark.in_ci("fits the cache")
 @pytest.mark.parametrize("size_bytes", [len(CONTENT), 300 * MIB], ids=["fits the cache", "widens the cache"])
 def test_programs_that_load_a_model_with_o_direct_share_one_fetch(site, size_bytes):
     if size_bytes > 256 * MIB and psutil.virtual_memory().available < 6 << 30:
@@ -205,6 +206,7 @@ def test_reads_go_around_a_stopped_chunkserver(site):
     site.wait_up()
 
 
+@pytest.mark.release
 def test_status_names_a_chunkserver_that_keeps_stopping(site):
     def is_named():
         site.process("disk2").send_signal(signal.SIGSTOP)
@@ -241,6 +243,7 @@ def test_fragments_of_a_stopped_chunkserver_are_computed():
                 site.process("disk2").send_signal(signal.SIGCONT)
 
 
+@pytest.mark.in_ci("rw-False")
 @pytest.mark.parametrize(("options", "is_narrowed"), [("rw", False), ("ro", True)])
 def test_python_is_not_entered_for_each_file_of_an_epoch(site, options, is_narrowed):
     """A directory of ten times the files takes a few more pages of its listing, and nothing for each file. Only for a

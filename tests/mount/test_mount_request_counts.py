@@ -105,6 +105,7 @@ def test_one_mount_creates_in_batches(cluster: Cluster, patient: list[Path], con
         assert max(cost(cluster, [directory])) < BATCHED
 
 
+@pytest.mark.in_ci("holder-0")
 @pytest.mark.parametrize(("options", "entries_max"), [("close=durable", 1), ("holder,close=commit", 2), ("holder", 0)])
 def test_mounts_that_promise_more(cluster: Cluster, mnt: Path, options: str, entries_max: int):
     for_the_team(mnt)
@@ -116,6 +117,7 @@ def test_mounts_that_promise_more(cluster: Cluster, mnt: Path, options: str, ent
     assert min(entries_max, 1) <= entries < entries_max + BATCHED
 
 
+@pytest.mark.in_ci("False-1")
 @pytest.mark.parametrize(("renames", "claims"), [(False, 1), (True, 2)])
 def test_two_mounts_send_one_claim_for_each_name(cluster: Cluster, patient: list[Path], renames: bool, claims: int):
     """Before it, Linux looks the name up."""
@@ -140,6 +142,7 @@ def test_an_open_that_creates_nothing_leaves_the_size_of_a_shared_directory(mnt:
     assert (there / "team").stat().st_size == 100
 
 
+@pytest.mark.in_ci("reads")
 @pytest.mark.parametrize("looks", [False, True], ids=["reads", "also looks for the new files"])
 def test_cached_epoch_beside_a_writer_costs_requests_by_the_new_file(
     cluster: Cluster, mnt: Path, there: Path, looks: bool
@@ -167,6 +170,7 @@ def test_cached_epoch_beside_a_writer_costs_requests_by_the_new_file(
     assert asked() - before < added * opens / 4
 
 
+@pytest.mark.release
 def test_claimed_files_are_committed_although_nobody_asks_for_them():
     with Cluster() as cluster:
         cluster.up()

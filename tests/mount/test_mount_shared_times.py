@@ -59,6 +59,7 @@ def run(*words, cwd):
     return subprocess.run(words, cwd=cwd, check=True, capture_output=True, text=True, timeout=60).stdout
 
 
+@pytest.mark.in_ci("right clocks")
 def test_ls_puts_the_last_checkpoint_first(places):
     shared(places, "step-900")
     (places[0] / "final").mkdir()
@@ -69,6 +70,7 @@ def test_ls_puts_the_last_checkpoint_first(places):
         assert run("ls", "-t", cwd=place).split() == ["final", "step-900"]
 
 
+@pytest.mark.in_ci("wrong clocks")
 def test_make_builds_once_for_each_change_of_a_directory(places):
     (places[0] / "Makefile").write_text("index: shards\n\tls shards >index\n")
     shards = shared(places, "shards")
@@ -85,6 +87,7 @@ def test_tar_finds_no_change_while_it_reads(places):
         run("tar", "-cf", "-", "--exclude=rank-*", "d", cwd=places[0])
 
 
+@pytest.mark.in_ci("right clocks")
 def test_python_imports_a_module_that_another_mount_has_just_written(places):
     directories = shared(places, "d")
     finder = FileFinder(str(directories[0]), (SourceFileLoader, SOURCE_SUFFIXES))
@@ -105,6 +108,7 @@ def burst(directory, count):
         (directory / f"part-{next(NUMBERS)}").write_bytes(b"x")
 
 
+@pytest.mark.in_ci("importer in a burst")
 @pytest.mark.parametrize("is_busy", [False, True], ids=["idle", "importer in a burst"])
 def test_python_imports_a_module_from_a_burst_of_another_mount(mnt, there, is_busy):
     """It compares the mtime as a float. The close of that module returns before its commit."""
@@ -127,6 +131,7 @@ def test_python_imports_a_module_from_a_burst_of_another_mount(mnt, there, is_bu
         assert finder.find_spec(f"model_{number}") is not None
 
 
+@pytest.mark.in_ci("seen-stat(2)", "unseen-statx(2)")
 @pytest.mark.parametrize("tool", ["stat(2)", "statx(2)"])
 def test_size_and_times_are_final_after_the_last_write(mnt, there, blind_root, tool):
     """Workflow tools hash them. A stat waits only briefly for a commit, so a slow one proves nothing."""

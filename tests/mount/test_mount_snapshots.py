@@ -250,7 +250,7 @@ def test_schedule_keeps_the_last_and_reports_a_miss(cluster: Cluster, mnt: Path,
         cluster.run("snapshot", "schedule", "remove", "d-every-1s", "--state", cluster.state)
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_snapshot_survives_kill_disk_loss_and_gc(tmp_path: Path):
     with Cluster("--nodes", "3", "--replicas", "2") as cluster:
         cluster.up()

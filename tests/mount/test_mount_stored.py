@@ -22,6 +22,7 @@ from shoalfs.mds.store.lmdb_store import LmdbStore
 MARKS = {"killed-log-16-three-nodes": [pytest.mark.release]}
 
 
+@pytest.mark.in_ci("47af64e", "killed-log-9", "store-4-log-19", "store-4-log-2?")
 @pytest.mark.parametrize("release", [pytest.param(name, marks=MARKS.get(name, [])) for name in stored.releases()])
 def test_state_of_release_opens_whole(fresh: Cluster, release: str):
     manifest = stored.unpack(release, fresh.root)
@@ -92,6 +93,7 @@ def test_stored_cache_still_evicts_and_data_set_is_intact(fresh: Cluster):
     fresh.down()
 
 
+@pytest.mark.release
 def test_stored_snapshots_are_read_and_removed(fresh: Cluster):
     stored.unpack("store-4-log-13", fresh.root)
     before = json.loads((stored.COMPAT / "store-4-log-12" / stored.MANIFEST).read_text())

@@ -105,6 +105,7 @@ def kill_a_chunkserver(cluster):
     cluster.kill(next(record.name for record in cluster.records() if record.name.startswith("chunkserver")))
 
 
+@pytest.mark.release
 def test_a_pool_that_lacks_a_server_holds_up_only_its_own_writers(coded):
     point, large = coded.mount("writer"), DATA * 500
     with coded.unhung(90), ThreadPoolExecutor(200) as threads, open(point / "coded/begun", "wb", buffering=0) as begun:
@@ -126,6 +127,7 @@ def test_a_pool_that_lacks_a_server_holds_up_only_its_own_writers(coded):
     coded.umount("writer")
 
 
+@pytest.mark.release
 def test_other_mounts_wait_only_for_the_names_that_a_stuck_mount_owes(coded):
     point, other = coded.mount("stuck", "close=early", program=("-c", STUCK_LATER)), coded.point
     (point / "common/below").mkdir(parents=True)  # names in the other's kernel would keep it from its write lease

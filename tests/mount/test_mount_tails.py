@@ -70,6 +70,7 @@ def test_another_mount_reads_copies_and_cuts_them_while_they_are_merged(single: 
         assert ((here / "log").read_bytes(), (here / "copy").read_bytes()) == (content[:-5_000], content)
 
 
+@pytest.mark.in_ci("reply")
 @needs_resend
 @pytest.mark.parametrize("moment", ["reply", "command"])
 def test_under_a_holder_each_lands_once(single: Cluster, tmp_path: Path, moment: str):

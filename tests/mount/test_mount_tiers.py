@@ -70,6 +70,7 @@ def test_a_file_moves_and_comes_back(cluster, mnt, cold):
     assert places(cluster, mnt / "f") == {"default": len(BYTES)}
 
 
+@pytest.mark.release
 def test_chunk_of_the_largest_size_moves_and_is_compacted_in_its_new_pool(cluster, mnt, cold):
     os.setxattr(mnt, "trusted.shoal.chunk_bytes", b"%d" % CHUNK_BYTES_MAX)
     (path := mnt / "f").write_bytes(content := os.urandom(CHUNK_BYTES_MAX))
@@ -169,6 +170,7 @@ def test_everybody_can_find_out_where_a_file_is(cluster, mnt, cold):
     assert where(mnt / "cold\none") == "default"
 
 
+@pytest.mark.release
 def test_a_policy_spares_a_writer_obeys_the_pause_and_counts_reads(cluster, mnt, cold):
     file = mnt / "f"
     file.write_bytes(BYTES)

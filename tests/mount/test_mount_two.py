@@ -142,6 +142,7 @@ os.close(fd)
 """
 
 
+@pytest.mark.in_ci("*-30-100", "*-1044480-8")
 @pytest.mark.parametrize(("record", "count"), [(30, 100), (5_000, 100), (255 * 4096, 8)])
 def test_appends_from_both_mounts_land_once_and_whole(mnt: Path, there: Path, record: int, count: int):
     """The largest is what Linux sends in one request, wherever in memory it begins."""
@@ -202,6 +203,7 @@ while number < rounds or not won:
 """
 
 
+@pytest.mark.release
 def test_two_mounts_hammer_one_directory_without_standing_still(mnt: Path, there: Path):
     """Both change and look up the same names at once: the push of one meets the locks that the other's kernel holds."""
     started = [
@@ -301,6 +303,7 @@ while True:
 _WORK = "import os\nos.nice(15)\nwhile True: pass"
 
 
+@pytest.mark.release
 def test_name_removed_elsewhere_is_gone_during_slow_listings(mnt: Path, there: Path, tmp_path: Path):
     """The kernel takes in what a listing brought when its thread runs next: names that were called back since, too.
     A mount waits a second for that (docs/internals/leases.md), so the programs get no processor for less than that at a

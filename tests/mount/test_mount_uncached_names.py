@@ -93,6 +93,7 @@ def test_repeated_lookups_are_native(cluster: Cluster, mnt: Path):
     assert looked_up_natively(cluster, "uncached1") >= 50 * 21 * 3  # the directory of the test, "d", and the name
 
 
+@pytest.mark.in_ci("2")
 @pytest.mark.parametrize("seed", range(4))
 def test_no_mount_sees_an_old_state(two: list[Path], seed: int):
     """Both change the same names in turn. After each change both have to see it, whatever they were told before."""
@@ -152,6 +153,7 @@ for number in range(1, rounds + 1):
 """
 
 
+@pytest.mark.release
 def test_replaced_name_never_goes_back(two: list[Path]):
     """Whoever has heard that a change is done sees it, or a later one."""
     here, there = two

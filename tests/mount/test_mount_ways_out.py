@@ -137,6 +137,7 @@ def test_each_end_that_loses_changes_fails(fresh: Cluster):
     assert "are not committed" in (fresh.state / "log/mount.log").read_text()
 
 
+@pytest.mark.release
 def test_down_refuses_while_a_detached_mount_is_stuck(fresh: Cluster):
     fresh.up()
     leave_uncommitted(fresh, fresh.point)

@@ -107,6 +107,7 @@ def here(cluster: Cluster, mnt: Path, request: pytest.FixtureRequest):
     cluster.umount("flags")
 
 
+@pytest.mark.in_ci("")
 def test_append_that_is_set_later_loses_no_line_of_two_mounts(here: Path, mnt: Path, opened):
     fds, lines = [opened(top / "log", os.O_RDWR, os.O_APPEND) for top in (here, mnt)], b""
     for number in range(120):
@@ -129,6 +130,7 @@ def test_append_that_is_set_later_loses_no_line_of_two_mounts(here: Path, mnt: P
     assert sorted(found, key=lambda line: line[0]) == [(fd, number) for fd in sorted(fds) for number in range(100)]
 
 
+@pytest.mark.in_ci("across the end")
 @pytest.mark.parametrize("way", ["append", "at the end", "across the end"])
 def test_write_behind_the_stores_of_a_mapping_keeps_its_bytes_and_is_no_store(mnt: Path, there: Path, opened, way):
     before = 6 * (way == "across the end")
@@ -167,6 +169,7 @@ def test_parts_of_a_large_asynchronous_append_keep_their_order(mnt: Path, opened
 BEYOND = 1 << 50  # the largest file; a full quota would do as well
 
 
+@pytest.mark.in_ci("100-False-*", "1048576-True-17408")
 @pytest.mark.parametrize("flags", [os.O_DIRECT, os.O_APPEND, os.O_APPEND | os.O_DIRECT])
 @pytest.mark.parametrize("is_asynchronous", [False, True])
 @pytest.mark.parametrize("size_elsewhere", [100, 1 << 20])
@@ -222,6 +225,7 @@ def test_real_zeros_behind_a_page_that_was_written_back_are_accepted(mnt: Path, 
     assert (there / "f").read_bytes() == b"Head" + (b"own" * (write_back == "an own append") + bytes(10)) * 5
 
 
+@pytest.mark.in_ci("1024")
 @pytest.mark.long
 @pytest.mark.parametrize("flags", [0, os.O_APPEND])
 def test_records_that_are_appended_during_write_backs_get_no_zeros(mnt: Path, there: Path, opened, flags: int):

@@ -1,6 +1,8 @@
 """The searches for most planted bugs run only before a release. A change that outdates a patch fails here."""
 
+import ast
 import importlib
+import re
 from pathlib import Path
 
 import pytest
@@ -9,6 +11,7 @@ import shoalfs
 from harness.faults import catalogue
 from harness.faults.failpoints import compiled, failpoints_in
 from harness.faults.shrunken_run import Setup
+from harness.routes.choice import ROUTES
 from mount import test_mount_model
 from shoalfs.base.versions import NEWEST_VERSION
 from shoalfs.fs.meta.expiring_names import ExpiringNames
@@ -17,6 +20,8 @@ from sim.patch_check import CheckedPatch, check_attributes
 
 PACKAGE = Path(shoalfs.__file__).parent
 TESTS = sorted(Path(__file__).parent.glob("*/test_*.py"))
+LEAVES_CI = re.compile(r"mark\.(release|in_ci)")
+MAY_PLANT = re.compile(r"patch|plant|hunt|raises|Broken|MISTAKES|BUGS")
 for path in TESTS:
     if "searches_for" in path.read_text():
         importlib.import_module(f"sim.{path.parent.name}.{path.stem}")
@@ -51,10 +56,21 @@ def test_catalogue_names_patches_and_tests_that_exist():
         assert f"def {name}(" in (Path(__file__).parents[1] / module).read_text(), name
 
 
-def test_ci_runs_the_seeds_of_the_model_test_that_find_its_patches():
-    test = test_mount_model.test_random_calls_give_the_same_results_with_tiny_limits
-    (cases,) = [mark.args[1] for mark in test.pytestmark]
-    assert {fault.seed for fault in catalogue.FAULTS.values()} <= {case.values[1] for case in cases if not case.marks}
+def test_each_seed_of_the_model_test_that_finds_a_fault_runs_in_ci_or_is_listed_for_the_release():
+    (mark,) = test_mount_model.test_random_calls_give_the_same_results_with_tiny_limits.pytestmark
+    in_ci = [case.values for case in mark.args[1] if not case.marks]
+    in_release = [case.values for case in mark.args[1] if [one.name for one in case.marks] == ["release"]]
+    seeds = [fault.seed for fault in catalogue.FAULTS.values()]
+    assert {*seeds} - {seed for _, seed in in_ci} == catalogue.RELEASE_SEEDS
+    assert {(route, seed) for route in ROUTES for seed in seeds} <= {*in_ci, *in_release}
+    assert {route for route, _ in in_ci} == {*ROUTES}
+    assert sum(seed in catalogue.RELEASE_SEEDS for seed in seeds) <= len(seeds) / 4
+
+
+def test_release_check_searches_for_each_fault_of_the_model_test():
+    marks = {mark.name: mark.args for mark in test_mount_model.test_random_calls_find_an_earlier_fault.pytestmark}
+    assert marks.keys() == {"release", "timeout", "parametrize"}
+    assert marks["parametrize"] == ("name", catalogue.FAULTS)
 
 
 def test_ci_runs_the_seeds_of_the_crowd_that_find_its_patches():
@@ -68,7 +84,14 @@ def test_most_seeds_of_the_model_test_have_plain_mounts_of_a_new_cluster():
 
 
 def test_each_search_outside_ci_names_its_patches():
-    assert not [path.name for path in TESTS if "mark.release" in path.read_text()], "use searches_for"
+    """Without `searches_for`, only a test that plants nothing may leave CI, and only by a decorator of its own."""
+    for path in TESTS:
+        if not LEAVES_CI.search(source := path.read_text()):
+            continue
+        for node in ast.parse(source).body:
+            if LEAVES_CI.search(code := ast.unparse(node)):
+                assert isinstance(node, ast.FunctionDef), f"{path.name}:{node.lineno}: mark each test"
+                assert not MAY_PLANT.search(code), f"{path.name}: {node.name}: use searches_for"
 
 
 async def awaited(self):

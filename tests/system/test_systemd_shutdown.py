@@ -120,6 +120,7 @@ def test_server_stops_after_its_mount_and_clients_wait_for_it_at_boot(machines):
     assert_clean_shutdowns(train1)
 
 
+@pytest.mark.in_ci("umount /mnt/shoal")
 @pytest.mark.parametrize("command", ["umount /mnt/shoal", "shoal umount /mnt/shoal", "systemctl stop mnt-shoal.mount"])
 def test_unmounting_returns_when_closed_files_are_committed(machines, command):
     _, train1 = machines

@@ -185,6 +185,14 @@ def operator_of(services):
     return open_network(services.carriers, Hello(PROTOCOL_VERSION, b"", m.ADMIN, "test"))
 
 
+@pytest.mark.in_ci(
+    "all chunks of a disk*",
+    "wrong byte in a chunk",
+    "two chunks exchanged",
+    "segment truncated",
+    "index lost",
+    "same id twice",
+)
 @pytest.mark.parametrize("name", CHUNKS)
 @pytest.mark.long
 async def test_chunks(name, tmp_path):
@@ -260,6 +268,7 @@ async def without_targets(path):
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.long
 async def test_one_copy_of_two_wrong(tmp_path, monkeypatch):
     monkeypatch.setattr(scrubber, "is_due", lambda *_: False)  # which would find it first, now and then
     kinds, outcome = CATALOGUE["one copy of two wrong"]

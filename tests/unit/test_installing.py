@@ -21,7 +21,7 @@ def test_manual_makes_the_environment_with_the_new_python(tmp_path, page, instal
     assert ran == f"{installed} -m venv /opt/shoalfs\n"
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_demo_adopts_an_environment_without_pip(tmp_path):
     venv.create(tmp_path / ".venv", symlinks=True)  # as `uv venv` leaves it
     (own := tmp_path / ".venv/own").touch()

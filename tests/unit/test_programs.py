@@ -22,6 +22,7 @@ def test_every_program_can_be_imported():
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.long
 def test_programs_are_listed_and_started_by_name():
     assert "\n  peers " in python("-m", "bench").stdout
     assert "--rounds" in python("-m", "bench", "peers", "--help").stdout

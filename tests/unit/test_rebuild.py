@@ -82,6 +82,7 @@ async def test_files_in_chunks_come_back_with_all_their_bytes(tmp_path):
         assert await client.read_file(b"new") == new
 
 
+@pytest.mark.long
 async def test_one_of_two_disks_is_enough_and_copies_are_made_again(tmp_path):
     contents = await fill(tmp_path)
     shutil.rmtree(tmp_path / "mds")
@@ -193,6 +194,7 @@ async def test_any_k_disks_are_enough_and_fragments_are_made_again(tmp_path):
         assert len(said) >= 5, "what repair made says what it is of, too"
 
 
+@pytest.mark.long
 async def test_one_of_k_disks_is_too_few_and_said_to_be(tmp_path):
     if not is_there():
         pytest.skip("NO FRAGMENTS ARE TESTED HERE: libisal2 is not installed")

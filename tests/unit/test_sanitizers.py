@@ -3,6 +3,8 @@
 import subprocess
 import sys
 
+import pytest
+
 from harness.native.sanitizers import THREADS, flags_of, prefix_of
 
 RACE = """
@@ -30,6 +32,7 @@ void race(void)
 """
 
 
+@pytest.mark.long
 def test_race_in_memcpy_is_reported(tmp_path):
     library = tmp_path / "race.so"
     build = ["gcc", *flags_of(THREADS), "-shared", "-fPIC", "-xc", "-", "-o", library]

@@ -1,7 +1,7 @@
 """Every fault that has lost or damaged data since 0.6.0, and the test that would find it again.
 
 A random test has to find each without a case written for it. On real mounts a fault is planted at named failpoints
-(`failpoints.py`). CI runs the seeds below without the faults, and the release check with them
+(`failpoints.py`). CI runs most seeds below without the faults. The release check runs all, without and with them
 (`tests/mount/test_mount_model.py`). `tests/sim/test_patches.py` checks that all of this still fits the code.
 
 When the model test's calls change, so does what a seed finds. To look for another one:
@@ -20,7 +20,9 @@ from harness.faults.failpoints import Action, Give, Return, Skip
 
 SEEDS = {5: 2, 10: 5, 21: 10, 40: 6, 41: 6, 42: 2, 45: 6, 49: 4, 1772: 1}
 """Each with as many rounds as it needs to find its faults."""
-SEED_ROUTES = {5: "fast", 10: "fast", 40: "fast", 42: "plain", 45: "fast", 1772: "plain", 203: "fast"}
+RELEASE_SEEDS = {5, 49, 1772}
+"""Those that only the release check runs. Each finds one fault, on a cluster like that of another seed."""
+SEED_ROUTES = {10: "fast", 40: "fast", 42: "plain", 45: "fast", 203: "fast"}
 """CI's route for a seed, also of the crowd (`../routes/choice.py`). The others go by pace, as do planted faults."""
 
 

@@ -15,7 +15,7 @@ import pytest
 
 from harness.cluster import Cluster
 from harness.commands import ROUTE
-from harness.faults.catalogue import SEED_ROUTES
+from harness.faults.catalogue import RELEASE_SEEDS, SEED_ROUTES
 from harness.mount_fixtures import LOCAL
 
 PACED = "paced"  # nothing is forced, as for users
@@ -33,15 +33,16 @@ def forced(route: str) -> Iterator[str]:
         yield os.environ.get(ROUTE, PACED)
 
 
-def each_route(*values: object, in_ci: str = PACED) -> list:
-    """Parameters for one case on all routes, each with its route first. The release check runs the other two."""
+def each_route(*values: object, in_ci: str | None = PACED) -> list:
+    """Parameters for one case on all routes, each with its route first. The release check runs the others."""
     return [pytest.param(route, *values, marks=() if route == in_ci else pytest.mark.release) for route in ROUTES]
 
 
 def seeds_on_routes(seeds: Collection[int], further: Sequence[int]) -> list:
     """Parameters, each a route and a seed. In the release check the ``further`` seeds take the routes in turn."""
     others = zip(cycle(ROUTES), (seed for seed in further if seed not in seeds))
-    known = [one for seed in seeds for one in each_route(seed, in_ci=SEED_ROUTES.get(seed, PACED))]
+    in_ci = {seed: SEED_ROUTES.get(seed, PACED) for seed in seeds if seed not in RELEASE_SEEDS}
+    known = [one for seed in seeds for one in each_route(seed, in_ci=in_ci.get(seed))]
     return known + [pytest.param(*one, marks=pytest.mark.release) for one in others]
 
 

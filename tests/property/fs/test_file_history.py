@@ -629,6 +629,7 @@ def test_history_of_a_large_file(history) -> None:
     run(history)
 
 
+@pytest.mark.long
 @given(st.lists(small, min_size=5, max_size=40))
 @settings(max_examples=100, deadline=None)
 def test_history_of_a_small_file(history) -> None:
@@ -655,6 +656,7 @@ at_the_end = st.tuples(st.sampled_from(MINE + OTHERS + APPENDS), st.integers(INL
 IN_A_CHUNK = [("write", 0, INLINE + 1), ("flush", 0, 1)]
 
 
+@pytest.mark.long
 @given(st.lists(at_the_end, min_size=5, max_size=40), st.sampled_from([REPLICAS, FRAGMENTS]))
 @settings(max_examples=80, deadline=None)
 def test_history_of_a_file_with_inline_extents(history, pool) -> None:

@@ -4,6 +4,7 @@ namespace."""
 import struct
 
 import msgspec
+import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
@@ -71,6 +72,7 @@ _BODIES = {op: of_type(row.request) for op, row in OPERATIONS.items()}
 _COMMANDS = st.sampled_from(list(Op)).flatmap(lambda op: st.tuples(st.just(op), _BODIES[op], st.booleans()))
 
 
+@pytest.mark.long
 @settings(max_examples=120, deadline=None, suppress_health_check=[HealthCheck.too_slow, HealthCheck.data_too_large])
 @given(st.lists(_COMMANDS, max_size=12))
 def test_no_request_ends_the_node_or_breaks_the_namespace(commands):

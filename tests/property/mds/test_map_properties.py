@@ -46,6 +46,7 @@ def change(md, chance):
         return
 
 
+@pytest.mark.long
 @given(st.integers(0, 1 << 32), st.integers(1, 40))
 @settings(max_examples=60, deadline=None)
 def test_what_is_followed_is_what_is_stored(seed, steps):

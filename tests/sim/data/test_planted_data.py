@@ -84,6 +84,18 @@ def test_there_are_enough() -> None:
     assert len(BUGS) >= 20
 
 
+@pytest.mark.in_ci(
+    "two writers",
+    "old receipts",
+    "made again",
+    "repeated commit",
+    "slow writer",
+    "returning",
+    "moving",
+    "evicting",
+    "overwrit*",
+    "damage",
+)
 @pytest.mark.long
 @pytest.mark.parametrize("part", PARTS)
 def test_without_a_bug_the_exploration_finds_nothing(part: str) -> None:

@@ -35,14 +35,14 @@ def test_a_load_finds_a_whole_checkpoint_whatever_breaks(seed: int):
     assert counts["records"], counts
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_with_nothing_broken_every_save_and_load_succeeds():
     counts = simulate(CheckpointWorld, 1, SECONDS, ()).counts
     assert counts["save done"] > 50, counts
     assert not counts["save unknown"] + counts["load unknown"], counts
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_power_is_lost_and_the_log_is_followed():
     counts = [simulate(CheckpointWorld, seed, SECONDS, ("power",)).counts for seed in range(2)]
     assert sum(c["power"] for c in counts) > 3

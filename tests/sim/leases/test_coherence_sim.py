@@ -36,12 +36,13 @@ def test_no_mount_is_told_what_is_no_longer_true(seed: int):
     assert world.counts["mutations"] > 40
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("seed", seeds(1, quick=0))
 def test_a_mount_that_was_silent_misses_no_change(seed: int):
     assert simulate(CoherenceWorld, seed, SECONDS, SILENCES).counts["mute"]
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_with_nothing_broken_nothing_fails():
     world = simulate(CoherenceWorld, 1, SECONDS / 4, ("none",))
     assert set(world.counts) == {"questions", "kernel", "mutations", "PosixError", "none"}

@@ -94,6 +94,7 @@ async def wait_for_lock(world, mount):
 NEEDS = (read_file, try_lock, wait_for_lock)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["cut", "stop"])
 def test_silent_mount_keeps_what_no_other_needs_and_misses_no_change(kind):
     async def script(world):
@@ -153,6 +154,7 @@ def test_first_mount_that_returns_from_an_outage_waits_for_the_others(has_new_le
     play(OutageWorld, script)
 
 
+@pytest.mark.long
 def test_new_leader_waits_for_a_mount_that_was_silent_and_has_returned():
     async def script(world):
         holder = await Holder().begin(world, world.mounts[0])
@@ -168,6 +170,7 @@ def test_new_leader_waits_for_a_mount_that_was_silent_and_has_returned():
     play(OutageWorld, script)
 
 
+@pytest.mark.long
 def test_silent_session_ends_with_the_courtesy():
     async def script(world):
         world.group.states[world.group.leader].sessions.courtesy_ms = 10_000

@@ -99,6 +99,7 @@ def test_lost_lock_file_fences_the_writer_of_another_file(change, is_waiting):
     run_job(2, script)
 
 
+@pytest.mark.long
 def test_lost_session_without_locks_fences_no_writer():
     async def script(job):
         one, other = await prepare(job)

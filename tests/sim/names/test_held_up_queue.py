@@ -30,6 +30,7 @@ async def with_the_lease(rank):
     await rank.mount.pending.commit_closed()
 
 
+@pytest.mark.long
 def test_no_command_passes_files_that_the_leader_has_left_for_their_large_outcomes():
     entries = [(1, 7, NO_ID), (4, 5, NO_ID), *((8, 7, gid) for gid in range(5)), (16, 7, NO_ID), (32, 5, NO_ID)]
     acl = struct.pack("<I", 2) + b"".join(struct.pack("<HHI", *entry) for entry in entries)

@@ -32,7 +32,7 @@ def test_names_are_those_of_one_directory_whatever_breaks(seed: int):
     assert excused <= 2 + counts["make"] / 4, counts
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_without_faults_nothing_fails_and_many_creates_are_local():
     counts = sum((simulate(NameWorld, seed, SECONDS, ()).counts for seed in range(1, 4)), Counter())
     told = {

@@ -9,6 +9,7 @@ from sim.raft.members_run import KINDS, history
 from sim.seeds import seeds
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kinds", KINDS)
 @pytest.mark.parametrize("seed", seeds(2, quick=1))
 def test_members_come_and_go(seed: int, kinds: str, directory: Path) -> None:

@@ -31,6 +31,7 @@ async def fill(rank, count):
     return folders
 
 
+@pytest.mark.long
 def test_new_subdirectories_are_shared_before_the_other_writer_comes():
     async def script(job):
         await meet(job)

@@ -68,6 +68,7 @@ async def share(job):
     return directory
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("writers", [1, 2])
 def test_reader_keeps_its_names_and_no_writer_waits(writers):
     async def script(job):
@@ -89,6 +90,7 @@ def test_reader_keeps_its_names_and_no_writer_waits(writers):
     run_job(2, script, kind=OldKernels)
 
 
+@pytest.mark.long
 def test_mkdir_of_a_name_that_exists_recalls_no_name():
     async def script(job):
         await cached(job)

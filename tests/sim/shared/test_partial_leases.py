@@ -86,6 +86,7 @@ async def stand_still(job):
     assert job.messages() == messages
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(3, quick=1))
 def test_times_hide_no_change_and_never_go_back(seed):
     run_job(3, random_history, seed)

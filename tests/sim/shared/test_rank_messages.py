@@ -126,6 +126,7 @@ def stats_of(job):
     return stats
 
 
+@pytest.mark.in_ci("*-2-[02]", "*-12-0")
 @pytest.mark.parametrize(("row", "ranks", "pause_s"), CASES)
 @pytest.mark.long
 def test_messages_for_each_rank(row, ranks, pause_s):
@@ -146,6 +147,7 @@ def test_messages_for_each_rank(row, ranks, pause_s):
     run_job(ranks, script)
 
 
+@pytest.mark.in_ci("0-checkpoints", "4-compile_cache", "0-outputs", "4-log")
 @pytest.mark.parametrize("row", [checkpoints, compile_cache, outputs, log])
 @pytest.mark.parametrize("pause_s", [0, 4])
 @pytest.mark.long

@@ -221,6 +221,7 @@ async def test_calls_under_way_are_repeated_in_tls_when_cleartext_ends(tmp_path)
         assert rig.network.counters["calls_rerouted"] == 1
 
 
+@pytest.mark.long
 async def test_a_begun_call_waits_for_a_busy_connection_in_tls_when_cleartext_ends(tmp_path):
     async with relayed(tmp_path) as rig:
         await rig.put_until_clear()

@@ -295,6 +295,7 @@ async def test_target_that_hung_at_the_start_returns(tmp_path, monkeypatch):
         await check_healed(cluster, 2, 200)
 
 
+@pytest.mark.long
 async def test_a_target_that_opens_late_is_served_then(tmp_path, monkeypatch):
     monkeypatch.setattr("shoalfs.chunkserver.target.target_manager.OPEN_TIMEOUT_MS", 300)
     async with shaky(tmp_path, monkeypatch) as cluster:

@@ -266,6 +266,7 @@ async def test_listing_verifying_and_status(tmp_path):
         assert status.counters["puts"] == 3
 
 
+@pytest.mark.long
 async def test_delete_orders_are_carried_out_and_reported(tmp_path, patient_clock):
     async with running(tmp_path) as cluster:
         for chunk in (1, 2, 3):

@@ -8,7 +8,7 @@ from harness.in_process.one_chunkserver import running
 from shoalfs.base.limits import KIB, MIB
 
 
-@pytest.mark.long
+@pytest.mark.release
 async def test_puts_and_gets_are_slow_and_the_heartbeat_says_so(tmp_path, patient_clock):
     data = content(1, MIB)
     async with running(tmp_path) as cluster:

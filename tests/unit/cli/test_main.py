@@ -123,6 +123,7 @@ def test_a_mistake_is_one_line_and_exit_code_2(capsys, monkeypatch, arguments, l
     assert captured.err.count("\n") == 1
 
 
+@pytest.mark.long
 def test_missing_mount_point_is_refused_before_any_connection(tmp_path):
     done = shoal("mount", "tcp:127.0.0.1:1", str(tmp_path / "gone"))
     assert done.returncode == 2
@@ -148,6 +149,7 @@ def test_version():
     assert shoal("--version").stdout.startswith("shoalfs 0.")
 
 
+@pytest.mark.long
 def test_without_assertions_nothing_starts():
     done = subprocess.run(
         [sys.executable, "-O", "-m", "shoalfs", "--version"], capture_output=True, text=True, check=False

@@ -50,6 +50,7 @@ def test_json_is_unicode_and_has_the_exact_bytes_beside_it(capsys):
     assert second == {"path": "plain \xe9"}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("encoding", ["utf-8:strict", "ascii:strict", "latin-1:strict"])
 def test_error_about_a_name_is_one_line_on_any_terminal(encoding):
     done = subprocess.run(

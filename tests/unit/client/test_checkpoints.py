@@ -29,6 +29,7 @@ def refused(number):
     return pytest.raises(OSError, check=lambda error: error.errno == number)
 
 
+@pytest.mark.long
 async def test_publish_refuses_what_is_not_whole_and_removes_only_its_own(tmp_path):
     async with world(tmp_path) as cluster, connected(cluster) as client, connected(cluster) as rank:
         await client.mkdir("/logs")
@@ -111,6 +112,7 @@ async def test_any_part_of_a_copied_run_is_complete_or_raises(tmp_path):
                     await run.newest()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("path", "data"), [("a", b""), ("sub/b", b"\0"), (".publish-manifest", b"\x96\x01")])
 async def test_damaged_copy_raises_and_displaces_no_older_one(tmp_path, path, data):
     async with world(tmp_path) as cluster, connected(cluster) as client:
@@ -140,6 +142,7 @@ async def test_publish_refuses_a_file_whose_chunks_no_target_confirms(tmp_path, 
             await publish(client, "1")
 
 
+@pytest.mark.long
 async def test_only_checkpoint_renamed_or_lost_is_never_none(tmp_path):
     async with world(tmp_path) as cluster, connected(cluster) as client:
         run = Checkpoints(client, "/")

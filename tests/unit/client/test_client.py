@@ -133,6 +133,7 @@ async def test_attributes_are_set_and_read(client):
         await client.get_xattr("/f", "user.a")
 
 
+@pytest.mark.long
 async def test_a_copy_shares_chunks_and_is_a_file_of_its_own(client):
     for size in (0, 100, 70_000, len(LARGE)):
         await client.write("/source", LARGE[:size])
@@ -243,6 +244,7 @@ async def test_ranges_are_those_of_a_slice(client):
     assert isinstance(found[-1], FileNotFoundError)
 
 
+@pytest.mark.long
 async def test_a_tree_that_is_not_all_ours_stays_with_what_is_not(client):
     alice = client.as_user(1000, 1000)
     await client.makedirs("/d/roots")
@@ -255,6 +257,7 @@ async def test_a_tree_that_is_not_all_ours_stays_with_what_is_not(client):
     assert [entry.name for entry in await client.scandir("/d")] == ["roots"]
 
 
+@pytest.mark.long
 async def test_many_files_cost_few_requests(cluster, client):
     paths = [f"/f{n}" for n in range(200)]
     await client.write_many((path, b"x" * 100) for path in paths)
@@ -359,6 +362,7 @@ async def test_access_is_checked_with_the_rights_of_the_user(client):
         await client.as_user(1000, 1000).check_access("/f", os.R_OK)
 
 
+@pytest.mark.long
 async def test_a_lock_keeps_out_other_clients_and_other_tasks(cluster, client):
     await client.write("/counter", b"0")
 

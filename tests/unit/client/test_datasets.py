@@ -79,6 +79,7 @@ async def chunks_of(client, path):
     return {(extent.chunk, extent.chunk_bytes) for extent in extents}
 
 
+@pytest.mark.long
 async def test_new_version_stores_what_differs_and_outlasts_its_base(client):
     first = await create(client, FILES)
     changed = FILES | {b"d0/3": b"changed", b"copy": FILES[b"d1/1"], b"empty": b""}
@@ -89,6 +90,7 @@ async def test_new_version_stores_what_differs_and_outlasts_its_base(client):
     assert await files_of(client, Reference.parse("set:v2")) == changed
 
 
+@pytest.mark.long
 async def test_base_of_mostly_removed_files_is_not_shared(client):
     files = {b"%d" % n: random.Random(n).randbytes(10 * BLOCK) for n in range(300)}
     await create(client, files)
@@ -97,6 +99,7 @@ async def test_base_of_mostly_removed_files_is_not_shared(client):
     assert (await create(client, few | {b"x": b"x"})).header.new_bytes == 301 * BLOCK
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("step", [3, 100], ids=["many gaps", "few gaps"])
 async def test_image_has_no_bytes_of_removed_files(client, step):
     files = {b"%d" % n: (b"keep%d " if n % step else b"SECRET%d ") % n * 5_000 for n in range(120)}
@@ -202,6 +205,7 @@ async def test_leader_refuses_every_change_of_a_sealed_file(client, size, change
             await client.shared.ranges.allocate(file._number, 0, 5, 3)
 
 
+@pytest.mark.long
 async def test_forged_images_are_refused(client):
     version = (await create(client, SMALL)).version
     good = await client.read(version.image_path)
@@ -263,6 +267,7 @@ async def readers(client, version):
     return found
 
 
+@pytest.mark.long
 async def test_mirror_admits_the_users_of_its_source_also_after_changes_there(client, site):
     await client.makedirs(SET.directory)
     await client.chown(SET.directory, 1000, 1000)
@@ -338,6 +343,7 @@ async def test_damaged_copy_is_not_sealed_and_stays(client, offset):
     assert (await client.read(version.image_path), len(await client.scandir(SET.directory))) == (copy, 2)
 
 
+@pytest.mark.long
 async def test_base_from_another_cluster_hides_no_change(client, site, monkeypatch):
     async def other_id():
         return "ff-1"

@@ -58,6 +58,7 @@ def test_copy_admits_no_reader_whom_a_source_or_its_place_shuts_out():
     assert within > 50
 
 
+@pytest.mark.long
 def test_copy_in_an_open_place_keeps_the_readers_of_its_source():
     chance = random.Random(2)
     for _ in range(300):

@@ -11,6 +11,7 @@ from harness.in_process.vfs_world import world
 CONTENT = random.Random(1).randbytes(2_000_000)
 
 
+@pytest.mark.long
 async def test_prefetched_files_are_read_from_memory(tmp_path):
     sizes = {f"/{size}-{n}": size for size in (0, 100, 30_000, 400_000, 2_000_000) for n in range(8)}
     async with world(tmp_path) as cluster:

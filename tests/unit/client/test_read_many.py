@@ -49,6 +49,7 @@ async def store(cluster, files):
             await writer.write(path, data)
 
 
+@pytest.mark.long
 async def test_files_of_many_directories_cost_one_request_for_each_level(cluster, asked):
     files = {f"/{n % 3}/{n}/f": CONTENT[n : 2 * n] for n in range(20)}
     await store(cluster, files)
@@ -111,6 +112,7 @@ async def test_a_failed_lookup_of_many_is_repeated_singly_or_is_an_os_error(clus
                 await call(["/f"])
 
 
+@pytest.mark.long
 async def test_a_stream_fetches_each_chunk_of_its_range_once_and_sees_changes(cluster):
     await store(cluster, {"/f": CONTENT})
     async with connected(cluster) as client, await client.open("/f", os.O_RDWR) as file:
@@ -176,6 +178,7 @@ async def test_writing_many_tells_of_each_file_that_found_no_room(cluster, monke
         assert [error and error.errno for error in results] == [errno.ENOSPC, None] * 10
 
 
+@pytest.mark.long
 async def test_the_last_uploads_are_read_from_memory(cluster):
     async with connected(cluster, syncs_early=True, budget=Budget(cache_bytes=80 * MIB)) as client:
         for name in ("/old", "/new"):

@@ -116,6 +116,7 @@ def test_every_request_and_reply_is_among_them():
     }
 
 
+@pytest.mark.long
 @settings(derandomize=True, max_examples=300, deadline=None)
 @given(st.sampled_from(KNOWN), st.integers(0, 60), st.binary(max_size=6))
 def test_damaged_bytes_are_a_message_or_a_value_error(known, at, noise):

@@ -28,6 +28,7 @@ def pods(objects: list[dict]) -> dict[str, dict]:
     return {each["metadata"]["name"]: each["spec"] for each in objects if "template" in each.get("spec", {})}
 
 
+@pytest.mark.long
 def test_all_objects_fit_the_schemas():
     assert len(EXAMPLES) == 3
     for each in manifest(*OTHER) + [each for path in EXAMPLES for each in yaml.safe_load_all(path.read_text())]:

@@ -67,6 +67,7 @@ def test_stop_insists():
         assert child.wait() == -signal.SIGKILL
 
 
+@pytest.mark.long
 def test_a_process_that_says_why_it_does_not_start(tmp_path):
     log = str(tmp_path / "log")
     starting = processes.Starting("mds-1", ["mds", "run", "--config", "/no/such/file"], log)

@@ -88,6 +88,7 @@ class Turns(trio.abc.Instrument):
         self.count += 1
 
 
+@pytest.mark.long
 async def test_while_raft_is_overdue_a_crowd_of_reads_is_answered_a_few_in_each_turn(tmp_path, monkeypatch):
     turns, answered, real = Turns(), Counter(), reads.getattr_
     trio.lowlevel.add_instrument(turns)
@@ -103,6 +104,7 @@ async def test_while_raft_is_overdue_a_crowd_of_reads_is_answered_a_few_in_each_
     assert max(answered.values()) <= 2 * LATE_READS_PER_TURN
 
 
+@pytest.mark.long
 async def test_while_raft_is_overdue_heartbeats_are_answered_a_few_in_each_turn_ahead_of_reads(tmp_path, monkeypatch):
     turns, beats, read, heartbeat, getattr_ = Turns(), Counter(), Counter(), Heartbeats.heartbeat, reads.getattr_
     trio.lowlevel.add_instrument(turns)
@@ -124,6 +126,7 @@ async def test_while_raft_is_overdue_heartbeats_are_answered_a_few_in_each_turn_
     assert max(beats) < max(read)
 
 
+@pytest.mark.long
 async def test_while_raft_is_overdue_a_crowd_of_connections_is_read_a_few_in_each_turn(tmp_path, monkeypatch):
     turns, read, dispatch = Turns(), Counter(), Responder.take
     trio.lowlevel.add_instrument(turns)
@@ -222,6 +225,7 @@ async def test_registered_targets_are_reported_while_another_waits_to_register(t
     assert len(found.map.targets) == 1
 
 
+@pytest.mark.long
 async def test_idle_sessions_give_up_leases_beyond_the_budget_of_all(tmp_path, monkeypatch):
     async with node(tmp_path) as connect:
         few, *many = [await connect() for _ in range(4)]

@@ -108,6 +108,7 @@ async def test_nobody_speaks_for_the_session_of_another(tmp_path, machines):
         assert made.inode.is_dir, "its owner goes on"
 
 
+@pytest.mark.long
 async def test_late_requests_on_a_replaced_connection_are_refused(tmp_path, machines):
     """After a cut, TCP still delivers what was queued on a connection that the client has closed since."""
     async with node(tmp_path, machines) as address, network(machines, "gpu-1") as new:

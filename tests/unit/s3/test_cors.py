@@ -34,6 +34,7 @@ def allowed(answer):
     return {name[15:]: value for name, value in answer.headers.items() if name.startswith("access-control-")}
 
 
+@pytest.mark.long
 async def test_only_the_owner_sets_and_deletes_rules(server):
     await server.files.chown("/data", 7001)
     owner, other = await server.client(await server.keys.create("7001")), await server.keys.create("7002")

@@ -75,6 +75,7 @@ async def answer(port: int, text: bytes) -> bytes:
     return received
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", [1, 108])
 async def test_damaged_requests_get_an_answer_or_lose_their_connection(cluster, seed):
     chance = random.Random(seed)

@@ -197,6 +197,7 @@ async def test_no_option_of_an_offered_operation_is_ignored(server):
     assert seen >= HARMLESS.keys()
 
 
+@pytest.mark.long
 async def test_no_other_operation_is_taken_for_an_offered_one(server):
     """DeleteObjectAnnotation, say, must not delete the object, and GetObjectTorrent must not answer with it."""
     probe = Probe(server, await server.keys.create("0"))

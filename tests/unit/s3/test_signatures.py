@@ -58,6 +58,7 @@ def refusal(request: Signable, secret: str = SECRET, at: float = 0.0) -> Code:
     return told.value.code
 
 
+@pytest.mark.long
 @given(key=TEXT, query=st.dictionaries(ASKED, TEXT, max_size=4), headers=st.dictionaries(NAMES, VALUES))
 def test_whatever_botocore_signs_is_right(key, query, headers):
     text = "&".join(f"{quote(name, safe='-_.~')}={quote(value, safe='-_.~')}" for name, value in query.items())

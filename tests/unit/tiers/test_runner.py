@@ -164,6 +164,7 @@ async def test_the_nearest_policy_and_any_pin_decide(client, policies):
     assert await Records(client).pins() == []
 
 
+@pytest.mark.long
 async def test_a_round_looks_only_at_what_has_changed_or_is_due(client, policies):
     await aged(client, *((f"/d/{number}", 50 if number % 2 else 1) for number in range(40)), ("/d/soon", 29))
     await policies.set()
@@ -219,6 +220,7 @@ async def test_the_index_outlasts_its_process_is_shared_and_may_be_damaged(clust
     assert "remove it" in caplog.text
 
 
+@pytest.mark.in_ci("0")
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(2))
 async def test_after_any_changes_the_index_chooses_what_a_walk_would(client, policies, seed):

@@ -107,6 +107,7 @@ async def test_target_that_fills_up_keeps_what_fits(tmp_path, monkeypatch, calls
     assert failures == {(chunk, 0, TargetFull.code) for chunk in DATA.keys() - copied}
 
 
+@pytest.mark.long
 async def test_fragments_are_rebuilt_together_around_gaps(tmp_path, monkeypatch, calls):
     gaps, orders = {(3, 2), (4, 3), (5, 2), (5, 4)}, []  # of chunks on targets
     coded = {chunk: [*map(bytes, erasure.encode([data], 2, 2))] for chunk, data in DATA.items()}

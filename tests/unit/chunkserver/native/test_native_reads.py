@@ -112,6 +112,7 @@ async def test_largest_chunk_is_read_in_parts(tmp_path):
         assert await server.ask(GET, GetChunk(1, 7, 0, 8 * MIB + 1)) is Declined
 
 
+@pytest.mark.long
 async def test_reads_need_no_event_loop_and_are_counted(tmp_path):
     async with gated_server(tmp_path) as server:
         chunks = {chunk: server.put(chunk, 100) for chunk in range(0, 20_000, 400)}
@@ -195,6 +196,7 @@ async def test_block_hashes_are_left_out_only_for_a_reader_that_names_the_chunks
             assert msgspec.msgpack.decode(control, type=GET.reply).block_hashes == expected
 
 
+@pytest.mark.long
 async def test_damage_is_never_sent_and_is_logged(tmp_path, caplog):
     async with gated_server(tmp_path) as server:
         server.put(7, 100_000)
@@ -304,6 +306,7 @@ async def test_revocation_ends_an_open_connection(tmp_path):
         assert await server.ask(GET, FIRST_BYTE, await server.connect(reads_only=True)) is NotAllowed
 
 
+@pytest.mark.long
 async def test_idle_connections_are_bounded_and_have_no_thread(tmp_path, monkeypatch):
     monkeypatch.setattr(read_threads, "affordable_connections", lambda: 100)
     monkeypatch.setattr("shoalfs.transport.rpc.server.connections_max", lambda: 5)
@@ -326,6 +329,7 @@ async def test_idle_connections_are_bounded_and_have_no_thread(tmp_path, monkeyp
     await until(lambda: native_threads() <= threads)
 
 
+@pytest.mark.long
 async def test_stalled_peers_lose_the_threads_that_others_need(tmp_path, monkeypatch):
     async with gated_server(tmp_path) as server:
         for _ in range(96):
@@ -403,6 +407,7 @@ def mutated(rng, data):
     return bytes(data)
 
 
+@pytest.mark.long
 async def test_fuzzed_requests(tmp_path):
     rng, seen = random.Random(2), Counter()
     later = [None, -1, -(2**40), 0.5, "x" * 40, {"a": [1, {}]}, [[]] * 20, msgspec.msgpack.Ext(1, b"abc"), bytes(300)]
@@ -483,6 +488,7 @@ async def test_row_that_is_dropped_during_its_lookup_is_not_cached(tmp_path, mon
         assert [exchange(sock, FIRST_BYTE)[0].status for _ in range(2)] == [0, ChunkMissing.code]
 
 
+@pytest.mark.long
 async def test_full_bucket_of_the_cache_evicts_rows(tmp_path):
     candidates = (chunk for chunk in range(1, 1 << 24) if not xxhash.xxh3_64_intdigest(chunk.to_bytes(8)) >> 50)
     async with gated_server(tmp_path) as server:

@@ -8,7 +8,7 @@ from harness.native.sanitizers import MEMORY, each_sanitizer, run_sanitized
 from shoalfs.transport.native.compile import CHUNKSERVER, PAYLOADS
 
 
-@pytest.mark.long
+@pytest.mark.release
 @each_sanitizer
 def test_native_reads_under_sanitizers(tmp_path_factory, sanitizer):
     transport, fuzzers = (Path(__file__).parents[3] / tier / "transport" for tier in ("unit", "property"))

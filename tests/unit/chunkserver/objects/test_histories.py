@@ -153,6 +153,7 @@ class History:
                 raise AssertionError(f"chunk {chunk}: {error}: {self.events}") from error
 
 
+@pytest.mark.in_ci("[0-3]")
 @pytest.mark.long
 @pytest.mark.parametrize("seed", SEEDS)
 def test_nothing_that_was_promised_is_lost(world, seed):

@@ -299,6 +299,7 @@ def test_an_object_that_is_gone_is_noticed_without_reading_it(world):
     assert chunks(store) == [2], "so the metadata service finds the other one missing"
 
 
+@pytest.mark.long
 def test_a_damaged_object_is_not_merged_again_and_again(world):
     store = world.open()
     for number in range(1, 41):

@@ -58,6 +58,7 @@ def test_a_chunk_that_is_larger_than_a_run_is_one_by_itself():
     assert joined([whole(place, size_bytes=64 * MIB) for place in range(2)], 1) == [[0], [1]]
 
 
+@pytest.mark.long
 @given(st.sets(st.integers(0, 20_000)), st.integers(0, 20_000))
 def test_parts_are_cut_from_any_pieces_as_far_as_they_reach(borders: set[int], end: int):
     run = [whole(place, size_bytes=1_000) for place in range(3)]

@@ -131,6 +131,7 @@ def test_nothing_is_tried_where_there_are_no_holes(tmp_path):
     rig.store.abandon()
 
 
+@pytest.mark.in_ci("?")
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(40))
 def test_power_cuts_bring_no_chunk_back_and_hide_none(tmp_path, seed, monkeypatch):

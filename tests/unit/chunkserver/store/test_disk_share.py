@@ -60,6 +60,7 @@ def test_what_one_writes_between_its_looks_leaves_the_share_of_the_other(shared)
     assert kv.store.usage().capacity_bytes == pytest.approx(before, rel=0.005)
 
 
+@pytest.mark.long
 def test_reserve_that_one_has_used_takes_no_room_from_the_other(shared):
     main, kv = shared
     room_bytes = fill_bytes_max(kv.store.usage().capacity_bytes)
@@ -68,6 +69,8 @@ def test_reserve_that_one_has_used_takes_no_room_from_the_other(shared):
     assert kv.store.usage().used_bytes > room_bytes - 2 * RECORD_BYTES
 
 
+@pytest.mark.in_ci("1")
+@pytest.mark.long
 @pytest.mark.parametrize("foreign_percent", [0.5, 1, 2, 6])
 def test_ordinary_writes_leave_the_reserve_when_other_programs_have_shrunk_the_shares(shared, foreign_percent):
     main, kv = shared
@@ -79,6 +82,8 @@ def test_ordinary_writes_leave_the_reserve_when_other_programs_have_shrunk_the_s
     assert capacity - free <= fill_bytes_max(capacity) + RECORD_BYTES
 
 
+@pytest.mark.in_ci("20")
+@pytest.mark.long
 @pytest.mark.parametrize("foreign_percent", [6, 20, 25])
 def test_share_reports_no_room_that_other_programs_and_an_exceeded_share_have_taken(shared, foreign_percent):
     main, kv = shared

@@ -60,6 +60,7 @@ def test_readers_see_all_of_a_transaction_or_nothing_of_it(tmp_path):
     index.close()
 
 
+@pytest.mark.long
 def test_a_new_index_has_the_format_that_all_versions_read(tmp_path):
     """Whatever the environment says about new files."""
     make = (

@@ -179,6 +179,7 @@ def live(rig, certain: set[int], gone: set[int]) -> None:
         rig.store.reclaim_space()
 
 
+@pytest.mark.in_ci("power cut-holes", "killed, then power cut-moving")
 @pytest.mark.long
 @pytest.mark.parametrize("holes", [True, False], ids=["holes", "moving"])
 @pytest.mark.parametrize("is_killed_first", [False, True], ids=["power cut", "killed, then power cut"])

@@ -117,6 +117,7 @@ def test_a_damaged_record_stays_where_it_is(rig):
     assert all(rig.get(chunk) == data for chunk, data in chunks.items())
 
 
+@pytest.mark.in_ci("power_cut")
 @pytest.mark.long
 @pytest.mark.parametrize("then", ["power_cut", "crash"])
 def test_wherever_it_is_cut_short_every_chunk_is_there_once(tmp_path, then):

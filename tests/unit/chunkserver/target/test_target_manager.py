@@ -192,6 +192,7 @@ async def test_a_file_of_added_targets_that_is_none_stops_the_start(tmp_path):
     assert "correct the file" in str(caught.value)
 
 
+@pytest.mark.long
 async def test_added_disk_that_is_not_mounted_is_left_out(tmp_path):
     async with growing(tmp_path) as cluster:
         path = cluster.directory("more")

@@ -62,6 +62,7 @@ def test_bad_option_is_one_line(tmp_path, options):
     assert options.split()[0] in done.stderr
 
 
+@pytest.mark.long
 def test_terminated_command_removes_its_files(tmp_path):
     member = start(tmp_path, "--machines", "2")
     wait_until(lambda: [*tmp_path.glob("*/said/0/[!.]*")], "it waits for the other")

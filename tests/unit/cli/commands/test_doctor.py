@@ -297,6 +297,7 @@ def shoal(*arguments):
     )
 
 
+@pytest.mark.long
 def test_the_command_on_this_machine():
     done = shoal("doctor", "--transport", "auto", "-o", "json")
     assert done.returncode in (0, 1), done.stderr
@@ -306,6 +307,7 @@ def test_the_command_on_this_machine():
     assert done.returncode == any(row["mark"] == "wrong" for row in rows)
 
 
+@pytest.mark.long
 def test_a_mistake_in_its_options_is_one_line():
     done = shoal("doctor", "--transport", "carrier-pigeon")
     assert done.returncode == 2

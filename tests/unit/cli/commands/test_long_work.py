@@ -31,6 +31,7 @@ def commands(command):
         yield from commands(inner)
 
 
+@pytest.mark.long
 def test_each_command_with_json_has_both_spellings_once():
     for command in commands(get_command(app)):
         options = [name for parameter in command.params for name in parameter.opts]

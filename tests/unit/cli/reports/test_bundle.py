@@ -33,6 +33,7 @@ def test_paths_and_addresses_stay():
     assert redacted(text) == text
 
 
+@pytest.mark.long
 def test_broken_parts_are_named_and_no_secret_is_packed(tmp_path):
     conf, log = tmp_path / "conf", tmp_path / "log"
     conf.mkdir()

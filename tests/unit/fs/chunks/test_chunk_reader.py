@@ -109,6 +109,7 @@ async def test_a_scan_is_read_ahead_and_each_byte_is_fetched_once(autojump_clock
         assert world.servers.getting_max > 1
 
 
+@pytest.mark.long
 async def test_random_reads_are_not_read_ahead(autojump_clock) -> None:
     world = World()
     async with world.running() as mount:

@@ -32,6 +32,7 @@ async def scan(file, data: bytes) -> None:
         assert bytes(await file.read(at, MIB)) == data[at : at + MIB]
 
 
+@pytest.mark.long
 async def test_a_scan_fetches_whole_chunks_side_by_side(autojump_clock):
     world = cold_world()
     async with world.running() as mount:
@@ -114,6 +115,7 @@ async def test_damage_is_not_waited_for(autojump_clock):
         await file.read(0, 1)
 
 
+@pytest.mark.long
 async def test_a_store_that_hangs_holds_up_no_read_from_a_disk(autojump_clock):
     world = cold_world(targets=2)
     file, _ = await stored(world, world.mount(), 200 * CHUNK, chunk_bytes=CHUNK)

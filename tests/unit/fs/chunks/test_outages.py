@@ -149,6 +149,7 @@ def cut_off_readers(cluster, until_s):
     cluster.servers.on_get = lambda target, chunk: PeerUnreachable() if trio.current_time() < until_s else None
 
 
+@pytest.mark.long
 @POOLS
 @pytest.mark.parametrize("length_bytes", [CHUNK, CHUNK // 2], ids=["all", "half"])
 async def test_reads_outlast_an_outage_while_their_range_is_replaced(pool, length_bytes, nursery, autojump_clock):

@@ -108,6 +108,7 @@ async def test_a_large_machine_begins_more_rounds_if_they_are_whole(waiting, hel
     assert sum(rounds) == begun
 
 
+@pytest.mark.long
 async def test_streams_are_committed_together_and_as_far_as_they_are_stored():
     world, commits = World(targets=2), []
     world.service.before = lambda op, request: commits.append(request) if op is Op.COMMIT_EXTENTS else None

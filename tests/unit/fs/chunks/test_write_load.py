@@ -105,6 +105,7 @@ async def test_server_that_turns_slow_gets_no_more_than_its_window(autojump_cloc
     assert links.stored[3] <= 2
 
 
+@pytest.mark.long
 async def test_slow_disk_is_avoided_and_its_neighbours_are_not(autojump_clock):
     world = World(targets=12, replicas=1, min_ack=1)
     targets = [replace(t, node=f"n{t.id % 4}", address=f"memory:{t.id % 4}") for t in world.service.map.targets]
@@ -116,6 +117,7 @@ async def test_slow_disk_is_avoided_and_its_neighbours_are_not(autojump_clock):
     assert named(world, links) == [(5, False)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("lacks", ["member", "node"])
 async def test_slow_server_is_not_replaced_by_a_group_that_is_less_safe(autojump_clock, lacks):
     world = World(targets=4, replicas=2, min_ack=1)

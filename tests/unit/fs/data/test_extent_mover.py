@@ -63,6 +63,7 @@ async def extents_of(client, path):
     return (await page_of(client, path)).extents
 
 
+@pytest.mark.long
 async def test_a_file_moves_there_and_back_while_it_is_read(cluster):
     async with connected(cluster) as client, connected(cluster) as reader:
         tiers = Tiers(client.shared, client.user)

@@ -253,6 +253,7 @@ async def test_only_a_clock_that_is_far_behind_leaves_the_times_to_the_leader(cl
         await one.close(number)
 
 
+@pytest.mark.in_ci("*-10-5-*", "*-100000-0.05-close")
 @pytest.mark.parametrize("end", [sync, close])
 @pytest.mark.parametrize("behind_s", [0.05, 5])
 @pytest.mark.parametrize("size_bytes", [10, 100_000])

@@ -4,6 +4,7 @@ import random
 from collections import Counter
 from types import SimpleNamespace
 
+import pytest
 import trio
 import trio.testing
 from hypothesis import given
@@ -105,6 +106,7 @@ def test_every_other_file_read_whole_earns_no_window():
     assert not any(first_windows(reader, range(node, node + 1), MIB, node % 2 * MIB or 1)[0] for node in range(1, 99))
 
 
+@pytest.mark.long
 @given(st.permutations(range(8)))
 def test_reordered_reads_of_the_kernel_are_a_scan(order):
     reader = Reader()

@@ -86,6 +86,7 @@ async def test_recall_of_name_that_has_expired_neither_waits_nor_pauses(autojump
     assert await mount.waited([(THERE, None)]) == TIMEOUT_S
 
 
+@pytest.mark.in_ci("1", "7")
 @pytest.mark.parametrize("late_ticks", [0, 1, 7, 30])
 async def test_recall_never_returns_before_the_name_has_expired(autojump_clock, late_ticks):
     for idle_ticks in range(late_ticks + 10):

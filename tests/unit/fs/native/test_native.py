@@ -82,15 +82,17 @@ def test_invalidation_while_receivers_are_preempted(tmp_path: Path):
     assert drive(shim_driver_writes, loader.shim.__file__, 10, LD_PRELOAD=str(library)) == "passed\n"
 
 
+@pytest.mark.long
 def test_misses():
     assert drive(shim_driver_misses, loader.shim.__file__, 400) == "passed\n"
 
 
+@pytest.mark.long
 def test_reads(tmp_path: Path):
     assert drive(shim_driver_reads, loader.shim.__file__, tmp_path, 100) == "passed\n"
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_reads_and_spoiled_replies_under_sanitizers(sanitized: tuple[Path, dict[str, str]], tmp_path: Path):
     library, environment = sanitized
     assert drive(shim_driver_reads, library, tmp_path, 1_000, **environment) == "passed\n"
@@ -118,6 +120,7 @@ def test_a_file_is_one_idea(source: Path):
     assert source.read_text().count("\n") <= FILE_LINES_MAX
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("module", "why"),
     [
@@ -143,6 +146,7 @@ def test_mount_without_the_extension_is_refused_in_one_line(tmp_path: Path, modu
     assert "install shoalfs again" in line
 
 
+@pytest.mark.long
 def test_a_pyfuse3_that_cannot_be_loaded_is_one_line(tmp_path: Path):
     """As after an upgrade of the distribution, which has brought another libfuse."""
     (tmp_path / "pyfuse3.py").write_text("raise ImportError('libfuse3.so.3: cannot open shared object file')")

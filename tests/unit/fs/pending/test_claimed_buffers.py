@@ -43,6 +43,7 @@ def buffering(cluster, monkeypatch):  # noqa: F811
     return start
 
 
+@pytest.mark.long
 async def test_a_file_takes_one_request_and_only_a_claimed_name_is_buffered(buffering):
     async with buffering() as (one, two, directory):
         sent, names = counted(one), [b"file%d" % number for number in range(30)]
@@ -54,6 +55,7 @@ async def test_a_file_takes_one_request_and_only_a_claimed_name_is_buffered(buff
         assert [await two.read_file(name, directory) for name in names] == names
 
 
+@pytest.mark.in_ci("*-closed-small", "*-open-large")
 @pytest.mark.parametrize("data", [b"small", LARGE], ids=["small", "large"])
 @pytest.mark.parametrize("is_closed", [True, False], ids=["closed", "open"])
 @pytest.mark.parametrize("event", ["lookup", "listing", "chmod", "idle", "new leader", "quota"])

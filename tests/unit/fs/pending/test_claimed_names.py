@@ -357,6 +357,7 @@ async def test_idle_claims_are_released_without_a_recall(cluster, monkeypatch):
         assert await one.vfs.lookup(ROOT, directory, b"a")
 
 
+@pytest.mark.long
 async def test_a_change_of_the_directory_follows_the_claimed_files(cluster, monkeypatch):
     async with shared(cluster, monkeypatch) as (one, two, directory):
         for name in await listed(two, directory):

@@ -49,6 +49,7 @@ async def is_there(cluster, directory, files):
             assert await two.read_file(name, directory) == data
 
 
+@pytest.mark.long
 async def test_chunks_are_stored_and_then_one_request_tells_of_all(cluster, mount):
     one, directory = mount
     sent = requests(one)
@@ -225,6 +226,7 @@ async def test_a_window_that_is_full_while_the_file_is_told_of_stays(cluster, mo
     await is_there(cluster, directory, {b"f": whole})
 
 
+@pytest.mark.long
 async def test_closes_wait_when_many_bytes_do(cluster, mount, monkeypatch):
     one, directory = mount
     monkeypatch.setattr("shoalfs.fs.pending.closing.closed_files.CLOSED_WAITING_BYTES_MAX", 3 * len(LARGE))

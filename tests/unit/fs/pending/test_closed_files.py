@@ -56,6 +56,7 @@ async def test_a_close_is_committed_by_itself(cluster):
         assert (await one.session.read(m.GETATTR, m.GetAttr(ino))).body.inode.size_bytes == 4
 
 
+@pytest.mark.long
 async def test_what_is_closed_at_one_time_travels_together(cluster, nothing_by_itself):
     async with alone(cluster) as (one, directory):
         sent = requests(one)
@@ -373,6 +374,7 @@ async def failed(failing):
     return ino
 
 
+@pytest.mark.long
 async def test_a_failed_close_holds_up_nothing_and_is_tried_again(cluster, failing, failed):
     one, directory, is_full = failing
     await one.vfs.mkdir(ROOT, directory, b"later", 0o755)

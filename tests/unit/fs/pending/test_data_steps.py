@@ -19,6 +19,7 @@ from unit.fs.pending.test_write_leases import counted
 __all__ = ["mounts"]
 
 
+@pytest.mark.long
 async def test_the_leader_arrives_at_the_bytes_and_attributes_that_the_mount_has_shown(mounts):
     async with mounts() as (one, two):
         chance, content = random.Random(1), bytearray(b"old")

@@ -79,6 +79,7 @@ async def test_busy_mount_keeps_the_leases_of_directories_that_it_fills_in_turn(
                 await trio.sleep(0.05)
 
 
+@pytest.mark.long
 async def test_a_small_file_is_one_command(cluster):
     async with alone(cluster) as (one, directory):
         sent = counted(one, each_step=True)

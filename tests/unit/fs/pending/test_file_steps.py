@@ -187,6 +187,7 @@ async def test_a_link_is_applied_before_the_leader_forgets_the_range_of_its_file
     assert ino not in one.queue
 
 
+@pytest.mark.long
 async def test_its_kept_bytes_are_not_read_after_another_client_has_written(cluster, mount):  # noqa: F811
     one, top = mount
     ino = taken(one, top, b"f")

@@ -126,6 +126,7 @@ async def test_another_mount_meets_a_lock_that_took_no_request(tmp_path, maker, 
         assert await one.session.locks.set(lock(ino)) is not None
 
 
+@pytest.mark.long
 async def test_locks_exclude_each_other_while_the_lease_moves(tmp_path, monkeypatch):
     monkeypatch.setattr("shoalfs.mds.leases.conflicts.CONFLICTS_MIN", 1 << 30)
     inside, turns = [], []

@@ -240,6 +240,7 @@ async def test_entries_of_a_tree_that_is_removed_are_leased_ahead(cluster, monke
         assert not await listed(one, top)
 
 
+@pytest.mark.long
 async def test_attributes_of_many_files_are_set_with_one_request_for_their_leases(cluster):
     async with cluster.client() as maker:
         await leased(maker)

@@ -87,6 +87,7 @@ async def test_directory_far_from_its_limit_is_leased_and_one_near_it_is_not(clu
         assert not one.metadata.has_write_lease(below)
 
 
+@pytest.mark.in_ci("True")
 @pytest.mark.long
 @pytest.mark.parametrize("ordered", [False, True])
 async def test_files_on_their_way_when_the_limit_is_reached_are_kept(cluster, monkeypatch, ordered):
@@ -241,6 +242,7 @@ async def temporary(client, size_bytes, *, is_removed_first=True):
     return handle
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_removed_first", [True, False], ids=["removed first", "written first"])
 @pytest.mark.parametrize("has_trash", [False, True], ids=["no trash", "trash"])
 async def test_temporary_files_count_until_their_close_and_no_longer(cluster, monkeypatch, has_trash, is_removed_first):
@@ -297,6 +299,7 @@ async def test_link_is_a_step_within_a_quota_tree_and_refused_across(cluster):
             await one.vfs.link(ROOT, ino, free, b"third")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("how", ["is set", "replaces a quota"])
 async def test_default_takes_the_leases_and_holds_for_a_user_without_files_after_a_restart(cluster, how):
     await cluster.quotas.set(b"/", m.Limits(files=1_000_000))

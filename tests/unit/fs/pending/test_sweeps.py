@@ -40,6 +40,7 @@ async def read_tree(client, count):
     return tops
 
 
+@pytest.mark.in_ci("chown-True", "unlink-False")
 @pytest.mark.long
 @pytest.mark.parametrize(("call", "is_busy"), [("chown", False), ("chown", True), ("link", False), ("unlink", False)])
 async def test_only_the_first_calls_wait_for_the_leader(mounts, monkeypatch, call, is_busy):  # noqa: F811

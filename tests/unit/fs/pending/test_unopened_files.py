@@ -76,6 +76,7 @@ async def test_one_request_commits_all_as_programs_saw_them(cluster, mount, inli
     await is_there(cluster, top, files)
 
 
+@pytest.mark.long
 async def test_requests_are_filled_and_the_last_files_follow(cluster, mount, monkeypatch):
     one, top = mount
     monkeypatch.setattr("shoalfs.fs.pending.closing.closed_files.PUT_MANY_BYTES_MAX", 4 * len(LARGE) + 4)

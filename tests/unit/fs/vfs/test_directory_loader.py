@@ -62,6 +62,7 @@ async def test_a_shuffled_epoch_misses_few_files(cluster, shape):
         assert len(sent) < len(files) / 2
 
 
+@pytest.mark.long
 async def test_a_few_opens_load_little_and_no_other_tree(cluster):
     files, others = await tree(cluster, b"set", (8, 20)), await tree(cluster, b"other", (5,))
     async with cluster.client() as reader:
@@ -72,6 +73,7 @@ async def test_a_few_opens_load_little_and_no_other_tree(cluster):
         assert reader.compiled.loaded.keys().isdisjoint(ino for _, ino in others)
 
 
+@pytest.mark.long
 async def test_the_extension_answers_for_loaded_directories_until_they_change(cluster):
     files = await tree(cluster, b"set", (30,))
     async with cluster.client() as reader, cluster.client() as other:
@@ -186,6 +188,7 @@ async def read_with_readers(client, files):
     return missed
 
 
+@pytest.mark.long
 async def test_directories_of_few_files_cost_the_leader_only_their_leases(cluster):
     files = await tree(cluster, b"set", (100,))
     random.Random(1).shuffle(files)
@@ -227,6 +230,7 @@ async def test_a_tree_that_a_program_has_walked_is_not_listed_again(cluster):
         assert sent.count("mds.readdir") + sent.count("mds.readdir_many") <= 4, "only those before it is seen as a tree"
 
 
+@pytest.mark.long
 async def test_a_mount_with_a_share_of_an_epoch_prefetches_early_or_not_at_all(cluster):
     async with cluster.client(ordered_names=True) as writer:
         await leased(writer)

@@ -240,6 +240,7 @@ async def by_more_bytes(client, number):
     await client.close(handle)
 
 
+@pytest.mark.in_ci("in its inode-*-here", "in a chunk-*-elsewhere")
 @pytest.mark.parametrize("here", [True, False], ids=["here", "elsewhere"])
 @pytest.mark.parametrize(
     "change",
@@ -255,6 +256,7 @@ async def test_a_name_is_taken_back_when_it_says_something_else(cluster, change,
         assert looked_up(two, number) is None
 
 
+@pytest.mark.in_ci("*-elsewhere")
 @pytest.mark.parametrize("here", [True, False], ids=["here", "elsewhere"])
 @pytest.mark.parametrize("late", ["mds.readdir", "mds.fetch_files"])
 @pytest.mark.parametrize("change", [by_a_rename, by_removal, by_another_mode, by_more_bytes], ids=lambda f: f.__name__)

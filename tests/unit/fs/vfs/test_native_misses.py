@@ -64,6 +64,7 @@ async def test_a_file_comes_without_the_leader(cluster, read):
         assert set(questions) <= {"mds.renew", "mds.release"}
 
 
+@pytest.mark.in_ci("miss-*-elsewhere", "*-by_a_rename-here")
 @pytest.mark.parametrize("here", [True, False], ids=["here", "elsewhere"])
 @pytest.mark.parametrize("change", [by_a_rename, by_removal, by_another_mode, by_more_bytes])
 @pytest.mark.parametrize(
@@ -92,6 +93,7 @@ async def test_a_late_reply_leaves_nothing_stale(cluster, read, late, change, he
         assert await two.vfs.lookup_or_none(ROOT, ROOT_INODE, b"f9") == now
 
 
+@pytest.mark.in_ci("miss")
 @pytest.mark.parametrize("read", [miss, prefetch, look_up])
 @pytest.mark.long
 async def test_a_reply_for_an_evicted_session_does_not_count_in_the_next(cluster, read):

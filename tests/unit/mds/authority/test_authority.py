@@ -205,6 +205,7 @@ async def test_address_of_another_server_is_refused_and_the_token_stays_good(tmp
         assert renewal.own_certificate(files).holder.address == "b.test"
 
 
+@pytest.mark.long
 async def test_only_a_server_moves_and_only_to_a_free_address(tmp_path):
     async with Founded(tmp_path).running() as cluster:
         await renewal.renew(cluster.founder)
@@ -323,6 +324,7 @@ async def test_cluster_that_was_off_until_its_certificates_ended_starts_and_rene
         await until(is_recorded)
 
 
+@pytest.mark.long
 async def test_open_port_wants_proof_of_the_key_and_serves_no_operator(tmp_path):
     chance = random.Random(34)
     (tmp_path / "other").mkdir()
@@ -390,6 +392,7 @@ async def test_name_of_a_machine_does_not_pass_for_an_address(tmp_path):
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.long
 async def test_roster_that_is_full_says_so_and_still_takes_revocations(tmp_path, monkeypatch):
     monkeypatch.setattr(stored_roster, "ROSTER_BYTES_MAX", 80_000)
 

@@ -251,6 +251,7 @@ async def test_dump_of_a_running_node_starts_a_new_one(tmp_path):
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.long
 async def test_a_node_with_a_damaged_row_says_so_and_lives(tmp_path):
     carriers = Carriers(MemoryFabric())
     store = LmdbStore.open(str(tmp_path / "store"))

@@ -34,6 +34,7 @@ def test_dumps_sort_by_date_across_a_restore_and_a_copy(tmp_path):
     assert re.fullmatch(r"shoal-01010101-20270115T080000Z-0+1168\.jsonl", names[1])
 
 
+@pytest.mark.long
 async def test_failure_is_reported_until_a_dump_succeeds(tmp_path):
     store, place = LmdbStore.open(str(tmp_path / "store")), tmp_path / "dumps"
     Metadata(store)

@@ -42,6 +42,7 @@ def test_all_kinds_of_findings_are_tried():
     assert kinds <= set().union(*(kinds for _, kinds, _ in FAULTS.values()))
 
 
+@pytest.mark.long
 def test_any_damaged_row_is_reported_and_the_check_goes_on():
     for key in list(World().store.rows):
         if key[:1] in (b"M", b"T", b"U", b"P", b"G", b"R", b"s"):

@@ -78,6 +78,7 @@ def is_gone(pid):
     return False
 
 
+@pytest.mark.long
 async def test_a_check_is_of_one_state(tmp_path):
     async with a_desk(tmp_path) as desk:
         for i in range(30):
@@ -95,6 +96,7 @@ async def test_a_check_is_of_one_state(tmp_path):
         assert sum(page.inodes for page in again) == 31, "orphans: nobody has reaped them"
 
 
+@pytest.mark.long
 async def test_check_under_change_keeps_no_pages_and_finds_only_what_was_wrong(tmp_path):
     async with a_desk(tmp_path) as desk:
         store = desk.metadata.store
@@ -119,6 +121,7 @@ async def test_check_under_change_keeps_no_pages_and_finds_only_what_was_wrong(t
         assert not store.undo_logs
 
 
+@pytest.mark.long
 async def test_undo_log_that_cannot_be_written_ends_the_check_and_not_the_service(tmp_path):
     async with a_desk(tmp_path) as desk:
         number = await desk.open()
@@ -146,6 +149,7 @@ async def test_check_is_ended_before_its_undo_log_fills_the_disk(tmp_path, monke
         assert desk.processes() == []
 
 
+@pytest.mark.long
 async def test_what_is_wrong_is_found_and_planned(tmp_path):
     async with a_desk(tmp_path) as desk:
         desk.metadata.store.commits_later = True  # the worker has to see recent rows, too
@@ -181,6 +185,7 @@ async def test_pages_in_their_order_and_the_last_one_again(tmp_path):
         assert gone.value.errno == errno.ESTALE, "it is no plan"
 
 
+@pytest.mark.long
 async def test_so_many_and_no_more(tmp_path):
     async with a_desk(tmp_path) as desk:
         numbers = [await desk.open() for _ in range(INSPECTIONS_MAX)]
@@ -202,6 +207,7 @@ async def test_many_that_ended_are_not_all_kept(tmp_path):
         assert len(desk.inspections._running) == INSPECTIONS_MAX
 
 
+@pytest.mark.long
 async def test_what_nobody_reads_is_ended(tmp_path, monkeypatch):
     monkeypatch.setattr(worker_pool, "_SWEEP_SECONDS", 0.1)
     async with a_desk(tmp_path) as desk:

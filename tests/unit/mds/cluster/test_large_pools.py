@@ -53,6 +53,7 @@ def test_servers_that_come_one_by_one_share_the_groups_and_settle():
     assert sorted(counts.values())[len(disks) * 9 // 10] <= 1.25 * 3 * placement.PGS_PER_TARGET
 
 
+@pytest.mark.long
 def test_registering_and_opening_a_session_read_no_whole_map(large):
     cluster, other = large
     with Steps() as new:
@@ -124,6 +125,7 @@ def test_a_pool_of_thousands_of_disks_gets_other_replicas_in_short_steps():
     assert 0 < cluster.index().resizing < len(cluster.index().groups)
 
 
+@pytest.mark.long
 def test_the_groups_of_a_large_pool_grow_and_shrink_until_all_have_its_replicas():
     disks = targets(72)
     cluster = InventedCluster(disks, groups(disks))

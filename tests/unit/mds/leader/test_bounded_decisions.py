@@ -139,6 +139,7 @@ def test_one_map_is_searched_once_for_copies_that_are_too_close(monkeypatch):
     assert searched == [cluster.index().epoch - 1, cluster.index().epoch]
 
 
+@pytest.mark.long
 def test_those_that_report_in_time_are_not_looked_at(disks, spread):
     cluster = InventedCluster(disks, spread)
     cluster.beat()
@@ -163,6 +164,7 @@ def test_a_large_map_is_changed_once_a_second_and_by_many_groups(disks, spread):
     assert changes[0] >= 12
 
 
+@pytest.mark.long
 def test_a_pass_that_ends_at_a_pause_loses_nothing():
     """As when the log is full."""
     disks = targets(30 * DISKS_PER_SERVER)

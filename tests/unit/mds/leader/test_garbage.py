@@ -91,6 +91,7 @@ def test_an_operator_lets_go_of_all_that_waits(desk):
     assert desk.deleted(1) == 0, "that came later"
 
 
+@pytest.mark.long
 def test_much_garbage_is_ordered_in_short_steps_and_read_once(desk, monkeypatch):
     """The leader waits two heartbeats for each confirmation, so the rate is what may be under way."""
     read, real = [], scans.garbage_before

@@ -39,12 +39,14 @@ def test_open_orphans_hide_no_others(monkeypatch):
     assert orphans(cluster) == kept
 
 
+@pytest.mark.long
 def test_each_pass_removes_thousands_with_few_commands():
     cluster, _ = with_orphans(8_000)
     assert [cluster.decide(cluster.rounds.reap_orphans()) for _ in range(2)] == [0, 32]
     assert (orphans(cluster), cluster.state.reaping) == ([], set())
 
 
+@pytest.mark.long
 def test_each_orphan_has_a_command_until_the_upgrade_is_finished():
     cluster, _ = with_orphans(8_000)
     with cluster.store.write() as txn:

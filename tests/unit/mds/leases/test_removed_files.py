@@ -54,6 +54,7 @@ async def ready(*clients):
                 await trio.sleep(0.01)
 
 
+@pytest.mark.long
 async def test_removed_files_leave_no_lease(cluster):
     async with cluster.client() as one, cluster.client() as two:
         await ready(one, two)
@@ -72,6 +73,7 @@ async def test_removed_files_leave_no_lease(cluster):
         assert await settled(cluster, 4), "the root, its names and one file"
 
 
+@pytest.mark.long
 async def test_removed_directories_leave_no_lease(cluster):
     async with cluster.client() as one, cluster.client() as two:
         await ready(one, two)
@@ -83,6 +85,7 @@ async def test_removed_directories_leave_no_lease(cluster):
         assert await settled(cluster, 3)
 
 
+@pytest.mark.long
 async def test_files_in_the_trash_leave_no_lease(cluster):
     async with cluster.client() as one:
         await ready(one)

@@ -182,6 +182,7 @@ def test_setting_takes_ownership(md):
         assert raised.value.errno == E.EPERM
 
 
+@pytest.mark.long
 def test_listings_of_long_lists_fit_their_message(md):
     entries = [AclEntry(Tag.USER, 7, number) for number in range((ACL_BYTES_MAX - 40) // 8)]
     entries = (AclEntry(Tag.USER_OBJ, 7), *entries, *acl.decode(named_user(1, 7))[2:])

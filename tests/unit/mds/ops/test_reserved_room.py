@@ -74,6 +74,7 @@ def test_overwrite_that_reaches_out_of_a_range_leaves_its_room(md):
     assert md.write(md.ino, 3_000, 2_000).inode.reserved.left_bytes == 3_000
 
 
+@pytest.mark.long
 def test_slices_of_many_ranks_can_be_written_at_a_full_quota(md):
     starts = random.Random(1).sample(range(0, 10_000, 20), 300)
     for start in starts:

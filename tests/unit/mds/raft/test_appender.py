@@ -67,7 +67,7 @@ def test_zeros_that_do_not_fit_are_left_out_but_records_are_not(tmp_path):
     assert os.strerror(errno.EFBIG) in done.stderr
 
 
-@pytest.mark.long
+@pytest.mark.release
 @each_sanitizer
 def test_under_sanitizers(tmp_path, sanitizer):
     tests = [__file__, Path(__file__).with_name("test_node.py"), "-k", "not sanitizers and not zeros"]

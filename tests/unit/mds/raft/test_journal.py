@@ -174,6 +174,7 @@ def test_a_tail_of_garbage_is_cut_and_written_over(directory, fill):
     assert reopened_state(directory) == after
 
 
+@pytest.mark.long
 def test_a_flipped_bit_in_the_middle_is_refused_wherever_it_is(directory, tmp_path):
     journal = filled(directory, 4)
     journal.close()

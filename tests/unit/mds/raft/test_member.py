@@ -513,6 +513,7 @@ def test_a_member_too_far_behind_is_reported_and_left_alone(group, monkeypatch):
     assert group.nodes[2].journal.last_index == journal.last_index
 
 
+@pytest.mark.long
 def test_followers_keep_no_more_of_the_log_than_the_leader(group):
     """But all that a member lacks, also when another of them leads."""
     leader = group.elect()

@@ -147,6 +147,7 @@ async def test_neighbouring_files_come_as_from_python_in_either_order(md):
             assert len(found[0].items) == len(order)
 
 
+@pytest.mark.long
 async def test_long_replies_end_where_those_of_python_do(md):
     ino = md.create(b"file").ino
     with md.store.write() as txn:
@@ -228,6 +229,7 @@ async def test_a_damaged_row_is_declined(md, table):
         assert await node.native(r.ReaderList(0, ROOT_INODE, 0, 9, 0, True) if table == "E" else lookup) is Declined
 
 
+@pytest.mark.long
 async def test_damaged_pages_do_not_end_the_process(md, monkeypatch):
     monkeypatch.setattr(native, "_REFRESH_S", 600)
     names, declined = grow(md, chance := random.Random(1), 80), Counter()
@@ -253,6 +255,7 @@ async def test_damaged_pages_do_not_end_the_process(md, monkeypatch):
     assert min(declined[True], declined[False]) > 50
 
 
+@pytest.mark.long
 async def test_malformed_requests_are_refused_on_a_connection_that_stays(md, monkeypatch):
     monkeypatch.setattr(native, "WAIT_MS", 0)
     names, seen = grow(md, chance := random.Random(2), 30), set()
@@ -269,7 +272,7 @@ async def test_malformed_requests_are_refused_on_a_connection_that_stays(md, mon
     assert seen == {tuple, BadMessage, Declined}
 
 
-@pytest.mark.long
+@pytest.mark.release
 @each_sanitizer
 def test_under_sanitizers(tmp_path_factory, sanitizer):
     run_sanitized(

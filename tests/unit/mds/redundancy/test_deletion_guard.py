@@ -155,6 +155,7 @@ def test_the_share_can_be_set(md):
         upkeep(md, brake_percent=0)
 
 
+@pytest.mark.long
 def test_released_deletions_do_not_count_again_and_later_ones_do(md):
     make_garbage(md, 1, STORED // 10, md.now_ns)
     assert reason(md, heard(md))

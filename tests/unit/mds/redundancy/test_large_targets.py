@@ -58,6 +58,7 @@ def large(monkeypatch):
     return Large(12)
 
 
+@pytest.mark.long
 def test_group_that_moves_is_compared_first_and_the_sweep_goes_on(large):
     group, staying, _ = large.move_last_group()
     large.report(staying)
@@ -71,6 +72,7 @@ def test_group_that_moves_is_compared_first_and_the_sweep_goes_on(large):
     assert large.repairs.group_bytes[group.id] == PER_GROUP * files.CHUNK_BYTES
 
 
+@pytest.mark.long
 def test_new_member_has_the_group_only_after_its_last_copy(large):
     group, _, new = large.move_last_group()
     large.report(new)
@@ -82,6 +84,7 @@ def test_new_member_has_the_group_only_after_its_last_copy(large):
     assert large.repairs.has_all(group, new)
 
 
+@pytest.mark.long
 def test_comparison_that_began_under_an_older_map_does_not_count(large):
     group, staying, _ = large.move_last_group()
     large.report(staying)
@@ -92,7 +95,7 @@ def test_comparison_that_began_under_an_older_map_does_not_count(large):
     assert large.repairs.has_all(group, staying)
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_many_targets_share_what_the_leader_remembers_as_missing():
     large = Large(48)
     for target, disk in large.disks.items():
@@ -144,6 +147,7 @@ def test_targets_that_cannot_copy_leave_their_share_to_others(end, monkeypatch):
     assert large.repairs.status(large.cluster.index(), large.cluster.now_ms, lambda t: t == 2).missing_chunks == 500
 
 
+@pytest.mark.long
 def test_what_a_dead_target_lacks_is_forgotten_when_others_replace_it(large, monkeypatch):
     monkeypatch.setattr(re_replication, "LACKS_PER_TARGET_MAX", re_replication.LACKS_SHARED)
     group = large.cluster.map().groups[-1]
@@ -174,6 +178,7 @@ def orders_of_seconds(seconds, *more, bytes_per_s=None, busy=()):
     return rounds[-1]
 
 
+@pytest.mark.long
 def test_idle_disk_gets_as_many_orders_as_it_carries_out():
     orders = orders_of_seconds(5, busy={2})
     assert len(orders) == ORDERS_PER_HEARTBEAT_MAX
@@ -188,6 +193,7 @@ def test_clients_or_the_setting_limit_the_rate(setting, busy, mib):
     assert len(orders_of_seconds(3, bytes_per_s=setting, busy=busy)) * files.CHUNK_BYTES == mib * MIB
 
 
+@pytest.mark.long
 def test_orders_fit_their_part_of_the_reply():
     assert 2_000 < len(msgspec.msgpack.encode(orders_of_seconds(3, 3_000))) <= 3_000
 
@@ -208,6 +214,8 @@ def test_no_more_copies_are_looked_for_while_repairs_have_no_time():
     assert paused() == [False, False]
 
 
+@pytest.mark.in_ci("True-10")
+@pytest.mark.long
 @pytest.mark.parametrize(("changes_again", "count"), [(False, PER_GROUP), (True, 10)])
 def test_surplus_copies_of_a_large_group_share_one_grace_period(large, monkeypatch, changes_again, count):
     monkeypatch.setattr(misplaced_replicas, "EVICTIONS_PER_TARGET_MAX", 10)
@@ -229,6 +237,7 @@ def test_surplus_copies_of_a_large_group_share_one_grace_period(large, monkeypat
     assert sum(sweep(1_000) for _ in range(20)) == count
 
 
+@pytest.mark.long
 def test_surplus_copies_do_not_wait_behind_those_of_a_damaged_group(large, monkeypatch):
     monkeypatch.setattr(misplaced_replicas, "ORDERS_PER_HEARTBEAT_MAX", PER_GROUP)
     surplus, groups = misplaced_replicas.MisplacedReplicas(0), large.cluster.map().groups

@@ -174,6 +174,7 @@ async def test_a_copy_that_changes_on_the_way_is_refused(source, tmp_path, monke
     assert not (tmp_path / install.INSTALLING).exists()
 
 
+@pytest.mark.long
 async def test_a_fetch_goes_on_after_a_break(source, tmp_path, monkeypatch):
     for module in ("source", "fetch"):
         monkeypatch.setattr(f"shoalfs.mds.snapshot.{module}.SNAPSHOT_CHUNK_BYTES", 1 << 16)
@@ -194,6 +195,7 @@ async def test_a_fetch_goes_on_after_a_break(source, tmp_path, monkeypatch):
     assert (tmp_path / install.INSTALLING).exists()
 
 
+@pytest.mark.long
 async def test_an_older_one_is_not_taken(source, tmp_path):
     async with serving(source) as network:
         with pytest.raises(StorageFailed, match="this node is at 601"):
@@ -202,6 +204,7 @@ async def test_an_older_one_is_not_taken(source, tmp_path):
     assert (tmp_path / install.INSTALLING).exists()
 
 
+@pytest.mark.long
 async def test_a_failure_is_loud_and_tried_again(source, tmp_path, monkeypatch, caplog):
     monkeypatch.setattr(fetch, "SNAPSHOT_RETRY_MS", 1)
     attempts = []
@@ -243,6 +246,7 @@ class Group:
             await run(options, self.carriers, task_status=task_status)
 
 
+@pytest.mark.in_ci("by snapshot")
 @pytest.mark.long
 @pytest.mark.parametrize("backlog_bytes", [0, 1 << 30], ids=["by snapshot", "from the backlog"])
 async def test_absent_node_catches_up_while_others_write(backlog_bytes, tmp_path, monkeypatch, caplog):

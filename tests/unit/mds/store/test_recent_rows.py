@@ -68,6 +68,7 @@ def history(store, seed):
     return seen
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(5))
 def test_all_reads_agree_also_with_damaged_rows_and_undone_transactions(store, tmp_path, monkeypatch, seed):
     monkeypatch.setattr(recent_rows, "RECENT_ROWS_MAX", 16)

@@ -78,6 +78,7 @@ def test_a_power_cut_leaves_exactly_the_checkpoint(tmp_path, seed):
     store.close()
 
 
+@pytest.mark.long
 def test_without_the_pin_the_model_finds_the_loss(tmp_path):
     """Control: the page-loss model above does break a store that does not pin."""
     broken = 0
@@ -213,6 +214,7 @@ def test_durable_applied_moves_with_checkpoints_only(tmp_path):
     store.close()
 
 
+@pytest.mark.long
 def test_space_is_used_again_after_a_checkpoint(tmp_path):
     store = LmdbStore.open(str(tmp_path / "store"))
     rng = random.Random(2)

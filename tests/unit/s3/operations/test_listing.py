@@ -123,6 +123,7 @@ async def test_entries_say_what_a_get_says(filled):
     assert page.values("ID") == []
 
 
+@pytest.mark.long
 async def test_what_others_make_and_remove_is_seen_in_the_next_listing(cluster, s3):
     async with connected(cluster) as other:
         for n in range(30):

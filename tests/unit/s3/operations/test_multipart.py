@@ -41,6 +41,7 @@ async def send(s3, target, parts=PARTS, **headers):
     }
 
 
+@pytest.mark.long
 async def test_joined_object_is_complete_and_shares_its_parts_chunks(cluster, s3):
     target = await begin(s3, content_type="text/plain", x_amz_meta_a="1")
     etags = await send(s3, target)
@@ -168,6 +169,7 @@ async def test_upload_stored_by_release_0_2_is_completed(s3):
     assert (read.body, read.headers["x-amz-meta-a"]) == (b"x", "1")
 
 
+@pytest.mark.long
 async def test_parts_are_copied_from_objects(s3):
     source = (await s3("PUT", "bbb/source", BYTES)).headers["etag"]
     await s3("PUT", "bbb/small", b"small")
@@ -197,6 +199,7 @@ def checksum_of(algorithm, data):
     return checksums.of_digest(algorithm, whole.digest()).value
 
 
+@pytest.mark.long
 async def test_the_joined_object_has_a_checksum(s3, monkeypatch):
     monkeypatch.setattr(joining, "PART_BYTES_MIN", 1)
     parts = [part[: len(part) // 100] for part in PARTS]

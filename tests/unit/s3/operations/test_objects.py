@@ -348,6 +348,7 @@ async def test_directories_made_for_an_object_go_with_the_last_one(s3):
     assert await s3.files.scandir("/bbb/own") == []
 
 
+@pytest.mark.long
 async def test_objects_come_and_go_in_one_directory_concurrently(s3):
     async def turn(n):
         for _ in range(10):

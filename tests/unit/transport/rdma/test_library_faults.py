@@ -34,6 +34,7 @@ def run(tmp_path_factory):
     return run
 
 
+@pytest.mark.in_ci("reload", "unnoticed_reload", "no_shared_receives")
 @pytest.mark.parametrize("fault", ["each_call", "reload", "unnoticed_reload", "no_shared_receives"])
 def test_calls_go_on_and_end_up_on_verbs(run, fault):
     run(fault)

@@ -268,6 +268,7 @@ def compare(monkeypatch, in_runs, singly, lengths):
     return together
 
 
+@pytest.mark.in_ci("0-17", "3-15", "6-11", "15-17")
 @pytest.mark.long
 @pytest.mark.parametrize("version", [NEWEST_VERSION, OLDEST_VERSION, 11])
 @pytest.mark.parametrize("seed", [0, 3, 6, 15])
@@ -277,6 +278,7 @@ def test_short_runs_equal_single_operations(seed, version, monkeypatch):
     assert min(together[m.Op.CREATE], together[m.Op.UNLINK]) > 10
 
 
+@pytest.mark.in_ci("[0-3]")
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(16))
 def test_packed_files_equal_single_operations(seed, monkeypatch):
@@ -343,6 +345,7 @@ def _one_part_for_all(patch):
     patch.setattr(FileRun, "apply_packed", planted)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("plant", [_receipts_of_the_group, _one_part_for_all])
 def test_histories_find_a_receipt_for_a_chunk_that_was_never_stored(plant, monkeypatch):
     plant(monkeypatch)

@@ -200,6 +200,7 @@ def test_unreadable_columns_are_refused_as_a_step(md):
         assert [outcome.code for outcome in md.do(m.Steps((one, run))).outcomes] == [BadMessage.code]
 
 
+@pytest.mark.long
 def test_damaged_columns_that_are_readable_mean_their_single_steps():
     chance, nodes, readable = random.Random(0), (Metadata(), Metadata()), 0
     for md in nodes:
