@@ -12,7 +12,7 @@ jobs:
   # Both processors are built on x86-64. The tests boot ARM64 under QEMU.
   build:
     runs-on: ubuntu-24.04
-    timeout-minutes: 180
+    timeout-minutes: 300
     container:
       image: debian:12
       options: --privileged --init --cgroupns=host

@@ -51,7 +51,6 @@ def target(cluster: Cluster) -> dict:
     return next(target for target in told if target["media"] == "object")
 
 
-@pytest.mark.release
 def test_files_move_to_s3_and_are_read_from_there(tiered: Cluster):
     data = {f"file-{number}": os.urandom(number * MIB + 5) for number in (1, 9, 30)}
     for name, one in data.items():

@@ -153,7 +153,6 @@ trio.run(main)
 """
 
 
-@pytest.mark.in_ci("*-rdma")
 @pytest.mark.parametrize("transport", ["rdma", "tcp"])  # which is to make no difference
 @pytest.mark.parametrize("dies_when", ["receiving", "sending"])
 async def test_the_peer_dies_in_the_middle_of_a_bulk_transfer(nursery, transport, dies_when):

@@ -1,6 +1,9 @@
 """Whatever its folder and marks, a test runs in `./check`, `./check rest` or `./check release`."""
 
+import os
+import re
 import subprocess
+import sys
 import tomllib
 from itertools import product
 from pathlib import Path
@@ -16,7 +19,7 @@ FOLDERS = sorted({path.relative_to(ROOT / "tests").parts[0] for path in (ROOT / 
 OPTIONS = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["pytest"]["ini_options"]
 MARKS = [line.partition(":")[0] for line in OPTIONS["markers"]]
 SCRIPTS = {"rdma": "tests/rdma/run", "package": "tests/package/release"}
-"""These give their whole folder to pytest, the first with the step's markers."""
+"""These give their whole folder to pytest, in the release check."""
 
 
 def runs(words: list[str], folder: str, marks: dict[str, bool]) -> bool:
@@ -24,7 +27,7 @@ def runs(words: list[str], folder: str, marks: dict[str, bool]) -> bool:
     return any(not step.markers or Expression.compile(step.markers).evaluate(marks.get) for step in steps)
 
 
-@pytest.mark.parametrize("folder", [folder for folder in FOLDERS if folder != "package"])
+@pytest.mark.parametrize("folder", [folder for folder in FOLDERS if folder not in SCRIPTS])
 def test_each_test_belongs_to_one_run(folder):
     for values in product((False, True), repeat=len(MARKS)):
         marks = dict(zip(MARKS, values, strict=True))
@@ -36,9 +39,38 @@ def test_each_test_belongs_to_one_run(folder):
 
 @pytest.mark.parametrize("folder", SCRIPTS)
 def test_script_runs_its_folder(folder):
-    assert SCRIPTS[folder] in [step.command[0] for step in (*chosen(["rest"]), *chosen(["release"])) if step.command]
+    assert SCRIPTS[folder] in [step.command[0] for step in chosen(["release"]) if step.command]
     lines = [line for line in (ROOT / SCRIPTS[folder]).read_text().splitlines() if not line.startswith("#")]
     assert f"tests/{folder}" in " ".join(lines).replace(")", " ").split()
+
+
+@pytest.mark.parametrize(
+    ("patterns", "in_ci"), [('"a*"', ["a1", "a2"]), ('"a1", "b"', ["a1", "b"]), ('"a1", "c"', None), ('"gone"', None)]
+)
+@pytest.mark.long
+def test_ci_runs_the_cases_that_in_ci_names_and_each_pattern_must_name_one(tmp_path, patterns, in_ci):
+    cases = '["a1", "a2", "b", pytest.param("c", marks=pytest.mark.release)]'
+    marks = f"@pytest.mark.in_ci({patterns})\n@pytest.mark.parametrize('case', {cases})"
+    (tmp_path / "test_it.py").write_text(f"import pytest\n{marks}\ndef test_it(case): pass\n")
+    command = [
+        sys.executable,
+        "-m",
+        "pytest",
+        "-c",
+        ROOT / "pyproject.toml",
+        "-p",
+        "conftest",
+        "-p",
+        "no:cacheprovider",
+    ]
+    command += ["-q", "--collect-only", "-m", "not release", tmp_path]
+    env = os.environ | {"CHECK_LOGS": str(tmp_path / "run")}
+    done = subprocess.run(command, env=env, capture_output=True, text=True, check=False)
+    if in_ci:
+        assert re.findall(r"test_it\[(.*)\]", done.stdout) == in_ci, done.stdout + done.stderr
+    else:
+        assert done.returncode
+        assert "names none of ['a1', 'a2', 'b']" in done.stdout, done.stdout + done.stderr
 
 
 def test_only_a_step_that_passed_on_this_commit_is_not_repeated(tmp_path):
