@@ -186,14 +186,13 @@ class MovedInodes:
             # The kernel checks an entry that it has without the directory's lock, so also beside a rename.
             is_early = is_known and any(age <= RECENT_TICKS for _, _, age, *_ in others)
             may_be_in_call = reply.st_ctime_ns >= self._refused_ns.get(thread, 0)  # the move, which sets the ctime
-            is_new_to_rename = apart and call is Call.RENAMES and not was_tried
-            if is_new_to_rename and (may_be_in_call or not (is_known or await self._evict(node, apart, thread))):
+            if apart and call is Call.RENAMES and await self._may_be_left(node, place, apart, thread, may_be_in_call):
                 break
             # failpoint: decoy_for_rename
             if may_be_in_call and await self._may_be_renaming(call, reply, others):
                 break
             may_try = call is Call.OTHER and not (was_tried or is_early or self._may_be_repeating(thread, reply))
-            if apart and (may_try or not all([await self._drop_former(node, one, thread, call) for one in apart])):
+            if apart and (may_try or None in await self._drop_all(node, apart, thread, call)):
                 give = self._given.try_name
             reply = await look()
             if not reply.st_ino or not (former := self._given.admit_name(*place, described(reply))):
@@ -247,21 +246,35 @@ class MovedInodes:
         reply.st_ino, reply.entry_timeout, reply.attr_timeout = pyfuse3.InodeT(number), 0.0, attr_s
         return reply
 
-    async def _evict(self, node: int, former: list[FormerName], thread: int) -> bool:
-        """For a rename that Linux may not repeat again. Returns whether the kernel has forgotten the directory."""
-        for one in former:
-            await self._drop_former(node, one, thread, Call.RENAMES)
-        return not self._kernel.forget_attributes(self._root.inode(node))
+    async def _may_be_left(
+        self, node: int, place: tuple[int, bytes], former: list[FormerName], thread: int, is_first_attempt: bool
+    ) -> bool:
+        """Whether the kernel may still have the directory in a former parent, so that a rename needs a decoy."""
+        if self._given.is_given_last(*place):  # it has tried to move it, and does not say whether that worked
+            if not is_first_attempt or set(await self._drop_all(node, former, thread, Call.RENAMES)) == {False}:
+                return False
+            self._given.forget_given(*place)
+        elif is_first_attempt:
+            return True
+        elif self._given.is_given(*place):
+            return False
+        else:  # Linux may not repeat this rename again
+            await self._drop_all(node, former, thread, Call.RENAMES)
+        return self._kernel.forget_attributes(self._root.inode(node))
 
-    async def _drop_former(self, node: int, former: FormerName, thread: int, call: Call | None) -> bool:
-        """Invalidate the former name of a directory. False: that still waits for the lock of its parent."""
+    async def _drop_all(self, node: int, former: list[FormerName], thread: int, call: Call | None) -> list[bool | None]:
+        return [await self._drop_former(node, one, thread, call) for one in former]
+
+    async def _drop_former(self, node: int, former: FormerName, thread: int, call: Call | None) -> bool | None:
+        """Invalidate the former name of a directory. Returns whether the kernel had it, or None if the invalidation
+        still waits for the lock of the parent."""
         parent, name, _, is_replaced, _ = former
         looks = _LOOKS
         if (parent, name) not in self._drops:
             if is_replaced or not self._kernel.forget_attributes(self._root.inode(node)):
-                return True  # the kernel has dropped it already
+                return False  # the kernel has dropped it already
             if len(self._drops) >= _DROPS_MAX:
-                return False
+                return None
             if call in (None, Call.RENAMES):
                 looks = _RENAME_LOOKS
             self._drops[parent, name] = _Drop()
@@ -273,7 +286,7 @@ class MovedInodes:
             looks -= parent not in self._changing and self._root.inode(parent) not in reading.values()
         if drop.was_needed and call is Call.OTHER:
             self._note_time(self._failed_ns, thread)
-        return drop.ended.is_set()
+        return drop.was_needed if drop.ended.is_set() else None
 
     async def _drop(self, parent: int, name: bytes) -> None:
         try:

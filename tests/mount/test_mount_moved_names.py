@@ -47,6 +47,32 @@ async def late(self, parent, name, ctx, lookup=Operations.lookup):
 Operations.lookup = late
 sys.exit(main())
 """
+# The rename of "own" closes its gate itself. A closed gate is a file.
+GATES = """
+import pathlib, sys, trio
+from shoalfs.__main__ import main
+from shoalfs.fs.fuse.handlers import Operations
+from shoalfs.fs.fuse.kernel_cache import KernelCache
+
+GATES = pathlib.Path("{}")
+
+async def pass_gate(name):
+    while (GATES / name).exists():
+        await trio.sleep(0.01)
+
+async def rename(self, parent, name, *arguments, rename=Operations.rename):
+    if name == b"own":
+        (GATES / "rename").touch()
+        await pass_gate("rename")
+    return await rename(self, parent, name, *arguments)
+
+async def drop(*arguments, drop=KernelCache.drop_name):
+    await pass_gate("drop")
+    return await drop(*arguments)
+
+Operations.rename, KernelCache.drop_name = rename, drop
+sys.exit(main())
+"""
 
 # Linux 6.19 to 7.1 take the lock of a directory only for a name that they have.
 BARRIERS_BY_NAME = """
@@ -304,7 +330,7 @@ def test_path_through_several_moved_directories_opens(here: Path, there: Path):
             assert (here / path / "part").read_text() == "whole"
 
 
-@pytest.mark.parametrize("seed", range(6, 10))
+@pytest.mark.parametrize("seed", [6, 7, *(pytest.param(seed, marks=pytest.mark.release) for seed in (8, 9))])
 def test_directories_open_after_random_moves(here: Path, there: Path, seed: int):
     """Without a neighbour the kernel follows a move at once. With one it mostly fails to."""
     chance = random.Random(seed)
@@ -343,6 +369,39 @@ def test_moved_directory_can_be_moved_on(mnt: Path, there: Path, target: str):
         (there / "staging/0").rename(there / "final/0")
         (mnt / "final/0").rename(mnt / target / "1")
         assert (mnt / target / "1/part").read_text() == "whole"
+
+
+@pytest.fixture
+def gated(cluster: Cluster, tmp_path_factory) -> Iterator[tuple[Path, Path]]:
+    """A mount, and the directory of its gates."""
+    gates = tmp_path_factory.mktemp("gates")
+    yield cluster.mount("gated", program=("-c", GATES.format(gates))), gates
+    cluster.umount("gated")
+
+
+@pytest.mark.parametrize(("target", "case"), [("staging", "late drop"), ("staging", "in use"), ("x", "in use")])
+def test_moved_directory_can_be_moved_on_after_a_listing(gated, mnt: Path, there: Path, target: str, case: str):
+    """While another rename is under way the kernel fails to move a listed directory, and does not say so."""
+    here, gates = gated[0] / mnt.name, gated[1]
+    stage(here, there, 1)
+    (here / "x/own").touch()
+    with (here / "staging/0/part").open() if case == "in use" else nullcontext():
+        (there / "staging/0").rename(there / "final/0")
+        with ThreadPoolExecutor(1) as thread:
+            other = thread.submit(os.rename, here / "x/own", here / "y/own")
+            wait_until((gates / "rename").exists, "the other rename holds the kernel's lock")
+            listed = os.listdir(here / "final")
+            (gates / "rename").unlink()
+            other.result()
+        assert listed == ["0"]
+        if case == "late drop":
+            (gates / "drop").touch()
+        try:
+            (here / "final/0").rename(here / target / "1")
+        finally:
+            (gates / "drop").unlink(missing_ok=True)
+        (here / target / "1").rename(here / "y/2")
+        assert (here / "y/2/part").read_text() == "whole"
 
 
 @pytest.mark.parametrize("target", ["final/0", "staging/1"])
