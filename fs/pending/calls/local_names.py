@@ -210,7 +210,7 @@ class LocalNames:
         return not self._handles.holders(ino) or ino in self._handles.registered
 
     async def before_rename(self, request: m.Rename) -> None:
-        """Make the new name this mount's own, if the source is."""
+        """Make the new name this mount's own, if the source is. For a pending source, also the file that has it."""
         if request.flags not in (0, m.RenameFlags.NOREPLACE) or not effects.is_name(request.new_name):
             return
         if (ino := self._view.name((request.parent, request.name))) not in self._cache.writes:
@@ -221,6 +221,14 @@ class LocalNames:
             await self._directories.before_create(request.new_parent)
         if self._takes(request.who) or (stays and ino in self._queue.files):
             await self._claims.before_making(request.who, (request.new_parent, request.new_name))
+        if ino in self._queue.files and not request.flags and self._takes(request.who):
+            await self._lease_replaced((request.new_parent, request.new_name))
+
+    async def _lease_replaced(self, name: Name) -> None:
+        """:meth:`_lease` requests nothing while the source is pending or open."""
+        ino, writes = self._view.name(name), self._cache.writes
+        if name[0] in writes and isinstance(ino, int) and ino not in writes and self._is_at_rest(InodeId(ino)):
+            await self._entries.ask((InodeId(ino),), name[0])
 
     async def rename(self, request: m.Rename, *, is_synced: bool, is_whole: bool = False) -> m.Renamed | None:
         """Rename locally, as a step. Returns None if the leader has to do it.

@@ -276,6 +276,26 @@ async def test_a_file_that_is_open_here_or_elsewhere_outlives_its_name(cluster):
         assert not (await two.vfs.attributes.getattr(there)).nlink
 
 
+async def test_open_files_replace_older_ones_by_steps(cluster, monkeypatch):
+    """The leases of those have ended, as they do after seconds."""
+    monkeypatch.setattr("shoalfs.fs.pending.closing.closed_files._PAUSE_S", 3600.0)
+    async with alone(cluster, ordered_close=True) as (one, top):
+        names = [b"%d" % number for number in range(10)]
+        older = [await at_rest(one, name, top) for name in names]
+        one.pending._own.entries._release_idle(older)
+        await one.releases.send_all()
+        assert one.cache.writes.isdisjoint(older)
+        sent = counted(one)
+        for name in names:
+            _, handle, _ = await one.vfs.create(ROOT, top, b"draft", 0o644, os.O_WRONLY | os.O_CREAT)
+            await one.vfs.files.write(handle, 0, b"new " + name)
+            await one.vfs.rename(ROOT, top, b"draft", top, name, 0)
+            await one.close(handle)
+        assert (sent.count(m.LEASE_FREE.name), [op for op in sent if isinstance(op, int)]) == (1, [])
+        async with cluster.client() as two:
+            assert [await two.read_file(name, top) for name in names] == [b"new " + name for name in names]
+
+
 async def test_chunks_are_on_disk_before_a_rename_replaces_a_file(cluster):
     async with alone(cluster) as (one, top):
         await at_rest(one, b"old", top)
