@@ -22,7 +22,7 @@ from harness.cluster import PATIENT
 from harness.faults import shrunken_run
 from harness.faults.catalogue import FAULTS, SEEDS
 from harness.faults.mirrored import mirrored
-from harness.routes.choice import seeds_on_routes
+from harness.routes.choice import forced, seeds_on_routes
 from harness.users import run_as
 from harness.waits import sync
 from sim.broken import Broken
@@ -134,8 +134,12 @@ def test_files_are_committed_in_batches_however_they_are_saved(cluster, patient,
 
 
 @pytest.mark.parametrize("size_bytes", [3_000, 200_000])
-def test_files_are_replaced_in_batches_under_a_quota(cluster, patient, mnt, size_bytes):
+def test_files_are_replaced_in_batches_under_a_quota(cluster, mnt, size_bytes):
+    """The leases of the old files end after seconds. Only a mount that counts as quick requests them again."""
     with ExitStack() as stack:
+        with forced("fast"):
+            patient = cluster.mount("quick", program=(PATIENT,)) / mnt.name
+        stack.callback(cluster.umount, "quick")
         set_quota(cluster, stack, mnt)
         (patient / "d").mkdir()
         for data in (b"old", bytes([7]) * size_bytes):

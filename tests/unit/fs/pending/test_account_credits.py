@@ -178,6 +178,23 @@ async def cost(cluster, way, size_bytes, stem):
         return Counter(what for what in sent if what not in ("mds.renew", "mds.release")), made
 
 
+@pytest.fixture
+def patient(monkeypatch):
+    """As in `tests/harness/daemons/patient_mount.py`: no timer sends a batch, or ends a lease. Nor does the leader reap
+    removed files, which adds a log entry in each of its passes."""
+    monkeypatch.setattr("shoalfs.mds.leader.background_plan.BackgroundPlan.reap_orphans", lambda _: iter(()))
+    for timer in (
+        "pending.queue.queue_sender._PAUSE_S",
+        "pending.queue.queue_sender._OPEN_S",
+        "pending.closing.closed_files._PAUSE_S",
+        "pending.ownership.claimed_names._HELD_S",
+        "pending.ownership.directory_leases._WITHIN_S",
+        "pending.ownership.directory_leases._IDLE_S",
+        "data.writeback._PERIOD_S",
+    ):
+        monkeypatch.setattr(f"shoalfs.fs.{timer}", 600)
+
+
 async def compare(cluster, way, size_bytes, uncounted=""):
     free, free_entries = await cost(cluster, way, size_bytes, b"free ")
     for account in (USERS, GROUPS, b"/"):
@@ -185,20 +202,20 @@ async def compare(cluster, way, size_bytes, uncounted=""):
     limited, limited_entries = await cost(cluster, way, size_bytes, b"limited ")
     assert limited.pop("mds.get_credits", 0) <= 3, "one for each owner"
     del limited[uncounted]
-    assert (limited - free).total() < COUNT / 2, (free, limited)  # how steps are batched depends on timers
+    assert (limited - free).total() < COUNT / 2, (free, limited)
     assert limited_entries - free_entries < COUNT / 2
 
 
 @pytest.mark.parametrize("size_bytes", [100, pytest.param(MIB + 1, marks=pytest.mark.long)])
 @pytest.mark.parametrize("way", WAYS)
-async def test_ample_quotas_add_no_request_and_no_log_entry_for_each_file(cluster, way, size_bytes):
+async def test_ample_quotas_add_no_request_and_no_log_entry_for_each_file(patient, cluster, way, size_bytes):
     await compare(cluster, way, size_bytes)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("size_bytes", [100, MIB + 1])
 @pytest.mark.parametrize("way", [plain, appended, renamed, under_a_lock_file])
-async def test_ample_quotas_add_no_request_beside_a_second_writer(cluster, way, size_bytes):
+async def test_ample_quotas_add_no_request_beside_a_second_writer(patient, cluster, way, size_bytes):
     async with cluster.client(ordered_close=True) as two:
         await leased(two)
 
