@@ -8,13 +8,12 @@ import signal
 import subprocess
 import sys
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 import shoalfs
-from shoalfs.base.limits import SESSION_TTL_MS
+from harness.sessions import NewSessions
 
 
 @pytest.fixture
@@ -129,7 +128,8 @@ def test_a_forked_process_ends_without_a_word(mnt, client):
     assert (mnt / "h").read_bytes() == b"parent and child", "written by a process that did not close its client"
 
 
-def test_a_killed_reader_gives_its_leases_back(mnt, client):
+def test_a_killed_reader_gives_its_leases_back(cluster, mnt, client):
+    new = NewSessions(cluster)
     (mnt / "f").write_bytes(b"1")
     program = (
         "import os, signal, sys, shoalfs, time\n"
@@ -140,9 +140,8 @@ def test_a_killed_reader_gives_its_leases_back(mnt, client):
     )
     done = subprocess.run([sys.executable, "-c", program, mnt], capture_output=True, text=True, timeout=60, check=False)
     assert (done.returncode, done.stderr) == (-signal.SIGKILL, "")
-    began = time.monotonic()
     (mnt / "f").write_bytes(b"2")
-    assert time.monotonic() - began < SESSION_TTL_MS / 2000, "waited for the session of a process that is gone"
+    assert not new.lapsed(), "waited for the session of a process that is gone"
     assert client.read("/f") == b"2"
 
 

@@ -11,7 +11,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -22,10 +21,11 @@ from harness.cluster import Cluster, require_fuse, shoal
 from harness.daemons.parts import configuration, running
 from harness.mount_processes import kill_both, server_of
 from harness.refusals import failing
-from harness.waits import wait_until
+from harness.sessions import lapsed, sessions
+from harness.waits import wait_until, waits_for_a_mount
 from shoalfs.base.limits import SESSION_TTL_MS
 from shoalfs.cli.commands import session
-from shoalfs.host import processes
+from shoalfs.host import mountinfo, processes
 from shoalfs.host.connection import ClusterChoice
 from shoalfs.mds.client.session import SESSION_RENEWALS_PER_TTL
 
@@ -64,15 +64,19 @@ def keeps_what_is_written(cluster: Cluster) -> bool:
     return before == after
 
 
-def assert_waited_for_lease(began: float) -> None:
-    """``began``: before the mount fell silent. It had renewed its session some time before that."""
-    waited_s = time.monotonic() - began
-    assert waited_s > TTL_S / 4, "within its TTL it may come back"
-    assert waited_s < 5 * TTL_S, "it may believe in its leases for so long, and no longer"
+def session_at(cluster: Cluster, point: Path) -> int:
+    (number,) = (number for number, one in sessions(cluster).items() if one.client.endswith(f":{point}"))
+    return number
 
 
-def sessions(cluster: Cluster) -> int:
-    return len(cluster.run("session", "list", "--state", cluster.state).splitlines()) - 1
+def assert_waited_for_lease(cluster: Cluster, number: int, *, may_have_ended: bool = False) -> None:
+    """A call has just returned that needed what the mount with this session had cached."""
+    if (found := sessions(cluster).get(number)) is None:
+        assert may_have_ended, "a recall of caches waits for their lease, and not for the session's end"
+        assert number in lapsed(cluster), "within its TTL it may come back"
+    else:
+        assert found.is_silent, "within its TTL it may come back"
+        assert found.renewed_ms_ago >= 1000 * TTL_S
 
 
 @contextmanager
@@ -96,10 +100,10 @@ class Asker:
 
     def ask(self) -> str | None:
         """What it is told; None if it hangs, until the mount goes on."""
-        try:
-            return self._process.communicate(b"\n", timeout=1.0)[0].decode().strip()
-        except subprocess.TimeoutExpired:
-            return None
+        process = self._process
+        os.write(process.stdin.fileno(), b"\n")
+        wait_until(lambda: process.poll() is not None or waits_for_a_mount(process.pid), "it has asked")
+        return None if process.poll() is None else self.told()
 
     def told(self) -> str:
         """What a question that hung is answered with when the mount goes on."""
@@ -123,15 +127,15 @@ def test_what_a_killed_mount_held_is_free_after_its_lease(cluster: Cluster):
         os.write(theirs, b"never committed")  # after our open, which would have it committed
         assert failing(fcntl.flock, mine, fcntl.LOCK_EX | fcntl.LOCK_NB) == errno.EAGAIN
         assert failing(fcntl.lockf, mine, fcntl.LOCK_EX | fcntl.LOCK_NB) == errno.EAGAIN
-        began = time.monotonic()
+        killed = session_at(cluster, other)
         cluster.kill_mount("other")
         waiting = subprocess.Popen([sys.executable, "-c", WAITER, cluster.point / "f"])
         (cluster.point / "f").chmod(0o600)  # the dead one had its attributes
-        assert_waited_for_lease(began)
+        assert_waited_for_lease(cluster, killed, may_have_ended=True)
         wait_until(lambda: _locked(mine), "the lock is free")
         assert waiting.wait(30.0) == 0, "who waited for its range has it"
         assert mine.read() == b"committed"
-    assert sessions(cluster) == 1
+    assert len(sessions(cluster)) == 1
     _close(theirs)
     subprocess.run(["umount", "-l", other], check=True)
 
@@ -162,10 +166,10 @@ def test_mount_stopped_past_its_lease_serves_and_commits_nothing(cluster: Cluste
     assert not (other / "absent").exists()
     mode = (other / "f").stat().st_mode & 0o777
     os.pwrite(theirs, b"stale", 0)
-    began = time.monotonic()
+    number = session_at(cluster, other)
     with stopped(cluster._mounts["other"]):
         (cluster.point / "f").chmod(0o600)
-        assert_waited_for_lease(began)
+        assert_waited_for_lease(cluster, number)
         (cluster.point / "absent").touch()
         (cluster.point / "f").write_text("second")
         assert (cluster.point / "dirty").read_text() == "committed"  # this ends its session
@@ -191,11 +195,11 @@ def test_read_only_mount_stopped_past_its_lease_is_not_stale(cluster: Cluster):
     reader = Asker("open(path).read()", other / "f")
     with open(other / "f", "rb", buffering=0) as held:
         before = os.fstat(held.fileno())
-        began = time.monotonic()
+        number = session_at(cluster, other)
         with stopped(cluster._mounts["other"]):
             (cluster.point / "f").write_bytes(b"other")  # waits until the session is silent
             os.utime(cluster.point / "f", ns=(before.st_atime_ns, before.st_mtime_ns))
-            assert_waited_for_lease(began)
+            assert_waited_for_lease(cluster, number)
             assert reader.ask() is None, "nothing is answered from memory"
         assert reader.told() == "other"
         assert os.pread(held.fileno(), 100, 0) == b"other"
@@ -207,8 +211,9 @@ def test_mount_stopped_for_less_than_its_lease_loses_nothing(cluster: Cluster):
     other = cluster.mount("other")
     theirs = os.open(other / "f", os.O_RDWR | os.O_CREAT)
     os.pwrite(theirs, b"kept", 0)
+    number, period_ms = session_at(cluster, other), 10_000 / SESSION_RENEWALS_PER_TTL
     with stopped(cluster._mounts["other"]):
-        time.sleep(10.0 / SESSION_RENEWALS_PER_TTL)  # it misses a renewal
+        wait_until(lambda: sessions(cluster)[number].renewed_ms_ago > 1.5 * period_ms, "it has missed a renewal")
     os.fsync(theirs)
     os.close(theirs)
     assert (cluster.point / "f").read_text() == "kept"
@@ -245,10 +250,9 @@ def test_mounts_agree_at_once_after_the_metadata_service_died(cluster: Cluster):
     cluster.kill("mds-1")
     tables = configuration(cluster, "mds-1")
     with running(cluster, "mds-1", tables):
-        began = time.monotonic()
         (cluster.point / "f").write_text("after")
         assert (other / "f").read_text() == "after"
-        assert time.monotonic() - began < LONG_TTL_S / 2, "both have reported: nobody waits for a lease to end"
+        assert not lapsed(cluster), "both have reported: nobody waits for a lease to end"
         cluster.umount("other")
         cluster.fsck()
 
@@ -258,11 +262,14 @@ def test_mount_that_ends_without_answers_can_be_killed(cluster: Cluster):
     other = cluster.mount("other")
     mount = cluster._mounts.pop("other")
     (node,) = [record.process.pid for record in cluster.records() if record.name == "mds-1"]
+    log = cluster.state / "log/other.log"
+    (other / "f").exists()  # it has leases
+    known = len(log.read_text())
     os.kill(node, signal.SIGSTOP)
     try:
-        time.sleep(TTL_S + 1)  # the kernel believes nothing any more that it was told
+        wait_until(lambda: "leases expired" in log.read_text()[known:], "the kernel has dropped what it was told")
         mount.terminate()
-        time.sleep(0.5)
+        wait_until(lambda: not mountinfo.mounted_at(str(other), mountinfo.mounts()), "it has begun to end")
         server = processes.identity(server_of(mount.pid))
         kill_both(mount.pid)
         assert server is None or processes.wait_end(server, 10)

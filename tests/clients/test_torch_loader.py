@@ -6,7 +6,6 @@ import random
 import signal
 import subprocess
 import sys
-import time
 import zlib
 from itertools import islice
 
@@ -17,6 +16,7 @@ from torch.utils.data import DataLoader
 
 import shoalfs
 from harness.frozen import freeze
+from harness.sessions import NewSessions
 from harness.waits import wait_until
 from shoalfs.client.sync_client import Client
 from shoalfs.torch import EpochLoader, FileDataset, MountedDataset
@@ -102,11 +102,26 @@ def test_an_epoch_that_was_left_does_not_disturb_the_next(dataset, data):
     assert sorted(item for batch in loader for item in batch) == sorted(data)
 
 
-def test_what_is_written_after_it_was_fetched_is_read(dataset, there):
+@pytest.fixture
+def fetched(monkeypatch):
+    """The paths whose prefetch has ended in this process."""
+    paths, prefetch = set(), Client.prefetch
+
+    def noting(client, asked):
+        size_bytes = prefetch(client, asked)
+        paths.update(asked)
+        return size_bytes
+
+    monkeypatch.setattr(Client, "prefetch", noting)
+    return paths
+
+
+def test_what_is_written_after_it_was_fetched_is_read(dataset, there, fetched):
     loader = EpochLoader(dataset, BATCH, collate_fn=list)
     batches = iter(loader)
-    next(batches)
-    time.sleep(0.5)  # all others are fetched now
+    read = numbers(islice(batches, len(loader) // 2 + 1))  # it gets one batch further ahead with each
+    others = set(dataset.paths) - {dataset.paths[number] for batch in read for number in batch}
+    wait_until(lambda: others <= fetched, "all others are fetched")
     for number in range(FILES):
         (there / str(number)).write_bytes(b"%d:new" % number)
     for batch in batches:
@@ -114,16 +129,8 @@ def test_what_is_written_after_it_was_fetched_is_read(dataset, there):
 
 
 @pytest.mark.parametrize("workers", [0, 2])
-def test_each_batch_but_a_workers_first_is_there_before_it_is_read(dataset, monkeypatch, workers):
+def test_each_batch_but_a_workers_first_is_there_before_it_is_read(dataset, fetched, workers):
     """In one of two ranks, and after a restart in mid-epoch."""
-    fetched, prefetch = set(), Client.prefetch
-
-    def noting(client, paths):
-        size_bytes = prefetch(client, paths)
-        fetched.update(paths)
-        return size_bytes
-
-    monkeypatch.setattr(Client, "prefetch", noting)
     dataset.load = lambda path, content: path in fetched
     start = "fork" if workers else None
     loader = EpochLoader(
@@ -314,6 +321,7 @@ sys.stdin.read()
 
 def test_readers_that_are_killed_hold_up_nobody_for_long(cluster, here, there, dataset):
     dataset[0]  # a client on this machine that lives
+    new = NewSessions(cluster)
     arguments = [sys.executable, "-c", READER, str(cluster.state), here]
     with subprocess.Popen(arguments, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as reader:
         leased = reader.stdout.readline().split()
@@ -322,11 +330,10 @@ def test_readers_that_are_killed_hold_up_nobody_for_long(cluster, here, there, d
         for pid in [*workers, reader.pid]:
             os.kill(pid, signal.SIGKILL)
     wait_until(lambda: not any(os.path.exists(f"/proc/{pid}") for pid in workers), "the workers are gone")
-    began = time.monotonic()
     assert len(leased) == BATCH
     for number in leased:
         (there / number).write_bytes(b"new")
-    assert time.monotonic() - began < 15, "they waited until the sessions expired, after 20 s"
+    assert not new.lapsed(), "the writes have waited until the sessions expired"
 
 
 def test_without_torch_the_message_says_what_to_install():

@@ -6,7 +6,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
@@ -14,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from harness.cluster import PATIENT, shoal
+from harness.daemons import fence_mount
 from harness.faults.held import Held, needs_resend
 from harness.machine import cgroup
 from harness.refusals import failing
@@ -47,7 +47,7 @@ for path in sys.stdin:
 def here(cluster, mnt, request):
     """``mnt`` on a mount whose changes stay uncommitted."""
     mnt.chmod(0o777)
-    yield cluster.mount(NAME, getattr(request, "param", ""), (PATIENT,)) / mnt.name
+    yield cluster.mount(NAME, getattr(request, "param", ""), (fence_mount.__file__,)) / mnt.name
     cluster.umount(NAME, may_have_lost=True)
 
 
@@ -195,6 +195,13 @@ def test_a_marker_that_was_waiting_during_the_loss_is_refused(cluster, mnt, here
     assert not os.listdir(mnt / "other")
 
 
+def noticed(here):
+    """What the mount's fence has noticed by now."""
+    (question := fence_mount.question_of(here.parent)).touch()
+    wait_until(lambda: not question.exists(), "the mount answers")
+    return json.loads(fence_mount.answer_of(here.parent).read_text())
+
+
 def start_saver(stack, prefix):
     command = [*prefix, sys.executable, "-uc", SAVER]
     return stack.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0))
@@ -213,7 +220,7 @@ def test_a_job_is_fenced_until_it_ends_and_others_of_its_user_go_on(cluster, her
             pytest.skip("this user may make no cgroup")
         loser, other = map(start, jobs)
         assert writes(other, "synced")
-        time.sleep(8)  # it is at risk for about two seconds after its commit
+        wait_until(lambda: f"slurm:{os.getpid()}1" not in noticed(here)["at_risk"], "the other job is not at risk")
         assert writes(loser, "part")
         lose(cluster)
         assert session_of(cluster)["fenced"] == [f"slurm:{os.getpid()}0"]
@@ -237,7 +244,8 @@ def test_a_restarted_container_goes_on_and_the_old_ones_of_its_pod_stay_fenced(c
         assert (writes(main, "part"), writes(logger, "log")) == (True, True)
         lose(cluster)
         main.communicate()
-        time.sleep(7)  # the mount looks at all processes every two seconds
+        scans = noticed(here)["scans"]
+        wait_until(lambda: noticed(here)["scans"] > scans + 2, "two whole scans have missed the main container")
         assert writes(container("restarted"), "resumed")
         assert (writes(logger, "_SUCCESS"), writes(idle, "_SUCCESS")) == (False, False)
         logger.communicate()

@@ -6,22 +6,22 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 
 import pytest
 
-from harness.cluster import Cluster, shoal
+from harness.cluster import COMMAND_S, Cluster, shoal
+from harness.daemons.scraping import MOUNT_METRICS, value
 from harness.faults.held import Held, needs_resend
+from harness.sessions import NewSessions
 from harness.waits import wait_until, waits_for_a_mount
 from shoalfs.base.limits import MIB
-from shoalfs.fs.chunks import read_engine
 from shoalfs.host import mountinfo, processes
 
-SOON_S = 15.0  # less than a session takes to end by itself
 MANY = 45  # more than trio has threads for everything together
 KNOWN = 60  # directories
 
@@ -90,7 +90,7 @@ def test_a_read_that_outlasts_a_truncation_gets_no_zeros(cluster: Cluster, mnt: 
     data = made_files(mnt, 2 * len(sizes))
     for name in "abcd":
         (mnt / name).write_bytes(b"inline")
-    point = cluster.mount("outlasts", options)
+    point = cluster.mount("outlasts", f"{options},metrics={MOUNT_METRICS}")
     paths = [point / mnt.name / str(number) for number in range(2 * len(sizes))]
     for name in "abcd":  # so the extension loads the directory
         (point / mnt.name / name).read_bytes()
@@ -98,7 +98,8 @@ def test_a_read_that_outlasts_a_truncation_gets_no_zeros(cluster: Cluster, mnt: 
         with halted(cluster):
             reads = all_waiting(pool, Path.read_bytes, paths)
             list(pool.map(os.truncate, [mnt / path.name for path in paths], 2 * sizes))
-            time.sleep(read_engine.TIMEOUT_MS / 1000)
+            returned = partial(value, MOUNT_METRICS, "shoal_mount_events_total", event="native_reads_returned")
+            wait_until(returned, "the extension has given up, and Python has the reads")
         wrong = [
             (size, len(got))
             for read, size in zip(reads, 2 * sizes, strict=True)
@@ -131,6 +132,7 @@ def test_nobody_waits_for_a_mount_that_ends(cluster: Cluster, mnt: Path, way: st
     """It is told of changes in directories that it knows until the very last."""
     for number in range(KNOWN):
         (mnt / str(number)).mkdir()
+    new = NewSessions(cluster)
     point = cluster.mount("ends")
     for directory in sorted((point / mnt.name).iterdir()):
         assert not os.listdir(directory)
@@ -139,43 +141,42 @@ def test_nobody_waits_for_a_mount_that_ends(cluster: Cluster, mnt: Path, way: st
     process = cluster.process_at(point)
     WAYS[way](point, process.pid)
     wait_until(lambda: not is_mounted(point), "it is unmounted")
-    took_s = []
     for number in range(KNOWN):
-        began = time.monotonic()
         (mnt / str(number) / "new").mkdir()
-        took_s.append(time.monotonic() - began)
-    assert processes.wait_end(process, SOON_S)
+    assert processes.wait_end(process, COMMAND_S)
     assert cluster.terminate("ends") == 0
-    assert max(took_s) < SOON_S
+    assert not new.lapsed()
     assert not cluster.clients(point)
 
 
 def test_who_unmounts_a_killed_mount_ends_its_session(cluster: Cluster, mnt: Path):
+    new = NewSessions(cluster)
     point = cluster.mount("ends")
     with (point / mnt.name / "f").open("wb", buffering=0) as file:
         file.write(b"kept, for others have not asked")
         cluster.kill_mount("ends")
-        began = time.monotonic()
         cluster.run("umount", point, "--state", cluster.state)
         assert not cluster.clients(point)
         (mnt / "f").write_bytes(b"by others")
-        assert time.monotonic() - began < SOON_S
+        assert not new.lapsed()
         with suppress(OSError):
             file.close()
 
 
 def test_a_mount_whose_connection_was_aborted_leaves_nothing(cluster: Cluster, mnt: Path):
     """Which `umount -f` does first; then it finds the mount in use."""
+    new = NewSessions(cluster)
     point = cluster.mount("ends")
     process = cluster.process_at(point)
     used = os.open(point / mnt.name, os.O_RDONLY)
     run("umount", "-f", point)
-    assert processes.wait_end(process, SOON_S)
+    assert processes.wait_end(process, COMMAND_S)
     assert not is_mounted(point)
     os.close(used)
     assert cluster._mounts.pop("ends").wait(60) == 1
     assert "the kernel has aborted the connection" in (cluster.state / "log/ends.log").read_text().splitlines()[-1]
     assert not cluster.clients(point)
+    assert not new.lapsed()
 
 
 def hide_and_terminate(point: Path, pid: int) -> None:
@@ -208,8 +209,8 @@ def test_a_mount_ends_while_pages_wait_for_chunkservers(cluster: Cluster, mnt: P
         reads = all_waiting(pool, read, paths)
         shorten_all(pool, mnt)
         WAYS_IN_USE[way](point, process.pid)
-        assert processes.wait_end(process, SOON_S)
-        assert all(read.result(SOON_S) != data for read in reads)
+        assert processes.wait_end(process, COMMAND_S)
+        assert all(read.result(COMMAND_S) != data for read in reads)
     cluster.terminate("ends")
     if way == "SIGKILL":
         cluster.run("umount", point, "--state", cluster.state)  # ends the session that is left, which others wait for
@@ -246,7 +247,7 @@ def test_killed_mount_ends_although_its_thread_waits_for_a_page(cluster: Cluster
         for one in pids:
             os.kill(one, signal.SIGKILL)
         try:
-            assert writer.wait(SOON_S) == 1
+            assert writer.wait(COMMAND_S) == 1
         except subprocess.TimeoutExpired:
             subprocess.run(["umount", "-f", point], check=False)
             raise
@@ -275,6 +276,6 @@ def test_a_helper_that_starts_after_the_kill_still_aborts_the_connection(cluster
     point = cluster.mount("ends")
     process = cluster.process_at(point)
     device = mountinfo.mounted_at(str(point), mountinfo.mounts()).device
-    subprocess.run([sys.executable, "-c", HELPER_AFTER_THE_MAIN_THREAD, device], check=True, timeout=SOON_S)
-    assert processes.wait_end(process, SOON_S)
+    subprocess.run([sys.executable, "-c", HELPER_AFTER_THE_MAIN_THREAD, device], check=True, timeout=COMMAND_S)
+    assert processes.wait_end(process, COMMAND_S)
     cluster.terminate("ends")

@@ -5,19 +5,18 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
 
-from harness.cluster import Cluster
+from harness.cluster import COMMAND_S, Cluster
 from harness.refusals import failing
+from harness.sessions import NewSessions
 from shoalfs.host import mountinfo
 
 DEAD = (errno.ENOTCONN, errno.ECONNABORTED)  # what calls into a mount without a process get
-SOON_S = 15.0  # less than a session takes to end by itself
 
 
 @contextmanager
@@ -43,20 +42,21 @@ def test_a_signal_unmounts(cluster: Cluster, mnt: Path):
 @pytest.mark.parametrize("size", [6, 3_000_000])
 def test_signal_to_a_busy_mount_commits_and_ends_its_session(cluster: Cluster, mnt: Path, size: int):
     """As systemd and Kubernetes end one whose users they did not end before."""
+    new = NewSessions(cluster)
     point, data = cluster.mount("ends"), os.urandom(size)
     with opened(point / mnt.name / "f") as fd:
         os.write(fd, data)
-        began = time.monotonic()
         assert cluster.terminate("ends") == 0
         assert not cluster.clients(point)
         assert (mnt / "f").read_bytes() == data
-        assert time.monotonic() - began < SOON_S
+        assert not new.lapsed()
         assert failing(os.write, fd, b"more") in DEAD
     assert mountinfo.mounted_at(str(point), mountinfo.mounts()) is None
 
 
 @pytest.mark.parametrize("its_end", ["its last user closes", "SIGTERM"])
 def test_hidden_mount_and_the_one_over_it_leave_each_other_alone(cluster: Cluster, mnt: Path, its_end: str):
+    new = NewSessions(cluster)
     point = cluster.mount("ends")
     with opened(point / mnt.name / "f") as fd:
         os.write(fd, b"before")
@@ -68,9 +68,10 @@ def test_hidden_mount_and_the_one_over_it_leave_each_other_alone(cluster: Cluste
         os.write(fd, b" that")
         if its_end == "SIGTERM":
             hidden.terminate()
-            assert hidden.wait(SOON_S) == 0
-    assert hidden.wait(SOON_S) == 0
+            assert hidden.wait(COMMAND_S) == 0
+    assert hidden.wait(COMMAND_S) == 0
     assert len(cluster.clients(point)) == 1
+    assert not new.lapsed()
     assert (point / mnt.name / "f").read_bytes() == b"before and after that"
     cluster.umount("ends")
 
@@ -84,7 +85,7 @@ def test_a_signal_ends_one_that_waits_for_a_metadata_service(tmp_path: Path):
     try:
         assert b"trying for" in process.stderr.readline(), "it waits"
         process.send_signal(signal.SIGTERM)
-        process.communicate(timeout=SOON_S)
+        process.communicate(timeout=COMMAND_S)
     finally:
         process.kill()
         process.communicate()

@@ -4,10 +4,12 @@ bound rates from above; `python -m bench teams` measures them."""
 import json
 import os
 import re
+import select
 import subprocess
 import sys
 import time
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -78,6 +80,23 @@ def row_of(cluster, name):
 
 def wait_held(cluster, name):
     wait_until(lambda: row_of(cluster, name).get("held_back"), f"{name} is held back")
+
+
+def turns_of(capped, calls):
+    """Make the calls. Returns during how many of them the program has printed, as it does after each of its own.
+
+    If they wait for each other, that is most of them. A pause of the machine adds one, however long it lasts.
+    """
+
+    def has_printed():
+        return bool(select.select([capped.stdout], [], [], 0)[0] and os.read(capped.stdout.fileno(), MIB))
+
+    wait_until(has_printed, "the capped program prints")
+    turns = 0
+    for call in calls:
+        call()
+        turns += has_printed()
+    return turns
 
 
 def test_counts_equal_the_load_of_mounts_and_a_python_client(teams, tops):
@@ -156,19 +175,23 @@ def test_capped_creates_hold_up_no_other_program_in_their_directory(teams, tops)
 @pytest.mark.parametrize("number", [5, 6], ids=["threads", "processes"])
 def test_capped_changes_of_names_wait_without_the_lock_of_their_directory(teams, tops, number):
     in_threads = """def work(a, b):
-    while True: os.mkdir(a); os.rename(a, b); os.rmdir(b); os.symlink('x', a); os.unlink(a); time.sleep(0.01)
+    while True:
+        for call, *paths in (os.mkdir, a), (os.rename, a, b), (os.rmdir, b), (os.symlink, 'x', a), (os.unlink, a):
+            call(*paths); os.write(1, b'.')
+        time.sleep(0.01)
 import threading
 for n in range(8): threading.Thread(target=work, args=(f'{top}/a{n}', f'{top}/b{n}')).start()"""
-    in_processes = "while True: os.system(f'mkdir {top}/a; mv {top}/a {top}/b; rmdir {top}/b')"
+    in_processes = "while True: os.system(f'mkdir -v {top}/a; mv -v {top}/a {top}/b; rmdir -v {top}/b')"
+
+    def make(name):
+        (tops[0] / name).mkdir()
+        time.sleep(0.002)  # so that the job may take the lock
+
     operate(teams, "limit", "set", name := f"slurm:{number}", "--changes", 3)
     with job(f"slurm/uid_0/job_{number}") as start:
         flood = start(in_threads if number == 5 else in_processes, tops[0])
         wait_held(teams, name)
-        began_s = time.monotonic()
-        for free in range(200):
-            (tops[0] / f"free{free}").mkdir()
-            time.sleep(0.002)
-        assert time.monotonic() - began_s < 30, "taking turns at three a second needs twice as long"
+        assert turns_of(flood, (partial(make, f"free{free}") for free in range(200))) < 90
         assert flood.poll() is None
         operate(teams, "limit", "remove", name)
 
@@ -280,19 +303,18 @@ with open(f'{top}/{os.getpid()}', 'ab', 0) as log:
 
 
 def test_capped_reader_holds_up_no_other_job_in_its_file(teams, tops):
-    (tops[1] / "f").touch()
-    os.truncate(tops[1] / "f", 1 << 40)
+    """A second program of the capped job reads another file, and so shows each turn that the cap gives."""
+    for name in "fg":
+        (tops[1] / name).touch()
+        os.truncate(tops[1] / name, 1 << 40)
     operate(teams, "limit", "set", "slurm:16", "--bytes", "1M/s")
     with job("slurm/uid_0/job_16") as start:
         code = "f = open(top + '/f', 'rb', 0)\nwhile f.tell() < 160 << 20:\n"
         start(code + "    f.read(1 << 18); os.path.exists(top + '/go') or time.sleep(0.05)", tops[0])
         wait_held(teams, "slurm:16")
-        (tops[0] / "go").touch()
-        began_s = time.monotonic()
+        second = start("g = os.open(top + '/g', os.O_DIRECT)\nwhile os.read(g, 1 << 20): os.write(1, b'.')", tops[0])
         with open(tops[0] / "f", "rb", buffering=0) as file:
-            for _ in range(160):
-                file.read(MIB)
-        assert time.monotonic() - began_s < 30, "at the pace of the cap it needs minutes"
+            assert turns_of(second, [(tops[0] / "go").touch, *160 * [partial(file.read, MIB)]]) < 30
 
 
 @pytest.mark.parametrize("words", ["set slurm:9", "set alice --changes 1", "set user:0 --bytes 5", "remove slurm:9"])

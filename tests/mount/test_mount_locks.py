@@ -11,18 +11,20 @@ import struct
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from harness.cluster import Cluster
+from harness.daemons.scraping import MOUNT_METRICS, value
 from harness.refusals import failing
 from harness.routes import choice
 from harness.waits import wait_until, waits_for_a_mount
 from shoalfs.base.limits import LOCK_PARK_MS
+from shoalfs.mds.messages import SET_LOCK
 
 route, session_cluster = choice.route, choice.session_cluster
 
@@ -142,13 +144,17 @@ def test_shared_here_is_shared_there(file: Path, same: Path, world: str):
 
 
 @BOTH
-def test_who_waits_there_is_woken_by_the_unlock_here(file: Path, same: Path, world: str):
+def test_who_waits_there_is_woken_by_the_unlock_here(cluster: Cluster, file: Path, world: str, request):
+    """Its request is granted. One that is not woken is sent back after some seconds, and then repeated."""
+    same = cluster.mount("waiter", f"metrics={MOUNT_METRICS}") / file.relative_to(cluster.point)
+    request.addfinalizer(lambda: cluster.umount("waiter"))
+    answered = partial(value, MOUNT_METRICS, "shoal_rpc_called_seconds_count", method=SET_LOCK.name)
     with holder(file, world) as first, holder(same, world, wait=False) as second:
         assert refused(world, same, "sh")  # its mount has passed on what was asked before
-        began = time.monotonic()
+        before = answered()
         let_go(first)
         assert second.stdout.readline() == "locked\n"
-        assert time.monotonic() - began < SOON_S
+        assert answered() == before + 1
         assert refused(world, file, "sh")
 
 

@@ -6,12 +6,13 @@ import itertools
 import os
 import time
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from harness.cluster import Cluster
-from harness.daemons.scraping import MOUNT_METRICS, native_answers
+from harness.daemons.scraping import MOUNT_METRICS, native_answers, value
 from harness.refusals import failing
 from harness.waits import wait_until
 
@@ -187,8 +188,9 @@ def test_most_names_of_a_first_epoch_are_answered_so(cluster: Cluster, mnt: Path
     for n in range(400):
         (writer / f"f{n}").write_bytes(b"%d" % n * 100)
     cluster.umount("writer")  # files under a write lease are recalled one by one
+    loaded = partial(value, MOUNT_METRICS, "shoal_mount_events_total", event="scanned_files")
     for n in range(400):
         assert (here / f"f{n}").read_bytes() == b"%d" % n * 100
-        if n % 20 == 0:
-            time.sleep(0.02)
+        if n == 20:
+            wait_until(lambda: (loaded() or 0) >= 400 - 21, "the first misses have had the directory loaded")
     assert native_answers("lookup") >= 200
