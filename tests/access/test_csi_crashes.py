@@ -112,7 +112,7 @@ def test_delete_is_finished_by_the_successor_without_being_asked(site):
     wait_until(lambda: not os.listdir(deleted), "the rest is removed")
 
 
-@pytest.mark.in_ci("taken back")
+@pytest.mark.release
 @pytest.mark.parametrize("repeats", [True, False], ids=["repeated", "taken back"])
 def test_stage_mounts_once_or_not_at_all(site, repeats):
     driver = Crashing(site)

@@ -146,6 +146,7 @@ def test_node_reaches_only_attached_volumes_with_their_rights(machines, volumes)
     assert (by_hand.returncode != 0, "no grant" in by_hand.stderr) == (True, True), by_hand.stderr
 
 
+@pytest.mark.release
 def test_attaching_keeps_to_the_specification(machines, volumes):
     csi = machines.server
     assert {2, 8} <= {feature.rpc.value for feature in csi(m.CONTROLLER_FEATURES).capabilities}

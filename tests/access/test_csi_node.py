@@ -419,6 +419,7 @@ def test_a_volume_whose_directory_is_gone_is_abnormal_and_can_be_unstaged(site, 
     assert site.mounted(point) == []
 
 
+@pytest.mark.release
 def test_after_a_reboot_and_after_the_records_are_lost_all_goes_on(site, csi, volume):
     point, target = site.staging(), site.target()
     before = set(site.state.glob("csi/*.json"))
@@ -459,6 +460,7 @@ def test_a_mount_that_hangs_is_abnormal_and_holds_up_nothing_else(site, csi, vol
     csi.unstage(volume, point)
 
 
+@pytest.mark.release
 def test_version_of_a_data_set_is_published_as_erofs(site, csi, cluster, mnt):
     require_erofs()
     (mnt / "file").write_text("frozen")

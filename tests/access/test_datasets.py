@@ -237,6 +237,7 @@ def test_mirror_takes_the_name_of_a_cluster_beside_a_directory_of_that_name(clus
     )
 
 
+@pytest.mark.release
 def test_digest_is_the_same_from_any_source(cluster, mnt, tree, dataset, tmp_path):
     (local := tmp_path / "local").mkdir()
     fill(local)
@@ -306,6 +307,7 @@ def test_killed_create_leaves_nothing(fresh):
         wait_until(lambda: fresh.status()["inodes"] == 2 < during, "only the two directories are left", 90)
 
 
+@pytest.mark.release
 def test_version_outlasts_a_restored_dump_and_its_damage_is_named(fresh):
     fresh.up()
     (top := fresh.point / "tree").mkdir()

@@ -114,6 +114,7 @@ def test_unused_files_expire_and_those_of_every_kind_of_reader_stay(fresh: Clust
     fresh.fsck()
 
 
+@pytest.mark.release
 def test_owner_restores_expired_files_whose_empty_directories_were_removed(fresh: Cluster):
     fresh.up()
     home, names = fresh.point / "tmp/alice", ("labels/a", "data/train/a", "data/train/b", "data/test/a")

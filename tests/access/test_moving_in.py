@@ -100,6 +100,7 @@ def after(path: Path, than_ns: int) -> None:
     wait_until(lambda: bool(path.write_text(text)) and path.stat().st_mtime_ns > than_ns, "the clock has moved")
 
 
+@pytest.mark.release
 def test_lab_moves_in_while_users_write(fresh: Cluster, tmp_path):
     fresh.up()
     old, new, operator = old_server(tmp_path / "home"), fresh.point / "home", Operator(fresh, tmp_path)

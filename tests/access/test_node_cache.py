@@ -103,7 +103,7 @@ def test_cache_outlasts_its_mount_and_heals_any_damage(site, monkeypatch):
     site.umount(point)
 
 
-@pytest.mark.in_ci("2+1-*")
+@pytest.mark.release
 @pytest.mark.parametrize(("pool", "part_bytes"), [("", 4 * MIB), ("2+1", MIB)])
 def test_large_chunks_are_fetched_and_shared_in_parts(site, monkeypatch, pool, part_bytes):
     name, content = f"large{len(pool)}", MODEL[: 16 * MIB - 5]
@@ -176,6 +176,7 @@ def test_no_miss_returns_a_read_to_python(site, kind):
     site.umount(point)
 
 
+@pytest.mark.release
 def test_group_fetches_once_also_for_restricted_machines(site):
     """The fourth member is down."""
     group, places = site.root / "group", [f"{own_host()}:{19_750 + number}" for number in range(4)]

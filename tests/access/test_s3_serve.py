@@ -166,6 +166,7 @@ def test_down_ends_the_gateway(cluster):
         socket.create_connection((HOST, PORT))
 
 
+@pytest.mark.release
 def test_access_key_is_a_job_and_can_be_limited(cluster):
     state, data = ("--state", cluster.state), os.urandom(3 << 20)
     key = json.loads(cluster.run("s3", "key", "create", "--user", "root", "-o", "json", *state))

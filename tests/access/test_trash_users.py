@@ -415,6 +415,7 @@ def test_volumes_show_only_their_own_trash_and_read_only_ones_none(site, team):
         site.umount(point)
 
 
+@pytest.mark.release
 def test_restricted_machine_restores_for_its_mapped_users_alone(site):
     here = site.narrow / "granted"
     by(1000, fill_and_remove, here / "d", {"f": "data"})

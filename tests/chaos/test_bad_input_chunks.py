@@ -132,6 +132,7 @@ def test_flipped_bits_in_both_replicas_cost_one_block(whole: Cluster):
     remount(whole)
 
 
+@pytest.mark.release
 def test_damaged_record_header_costs_nothing_with_a_good_replica(whole: Cluster):
     """The header says which chunk lies there; a chunkserver that starts anew has to do with what is left."""
     path, at = stored(whole, 1, DATA[:64])
@@ -163,6 +164,7 @@ def test_a_target_of_another_cluster_is_refused(whole: Cluster):
         assert (whole.point / "data").read_bytes() == DATA  # from the other one
 
 
+@pytest.mark.release
 def test_a_directory_that_is_no_target_is_left_alone(whole: Cluster):
     """The disk that was there may come back."""
     target = whole.state / "data" / "chunkserver-1"

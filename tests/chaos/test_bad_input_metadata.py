@@ -106,6 +106,7 @@ def test_a_damaged_inode_costs_one_file(made: Cluster):
         made.kill("mds")
 
 
+@pytest.mark.release
 def test_a_directory_with_a_damaged_inode_still_lists_its_names(made: Cluster):
     made.up()
     (made.point / "d").mkdir()
@@ -141,6 +142,7 @@ def test_damaged_inline_bytes_are_not_returned(made: Cluster):
 # --- the data file ----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.release
 def test_a_store_that_is_none_is_refused(made: Cluster):
     data, checkpoint = store(made) / "data.mdb", store(made) / "checkpoint"
     with replaced(data, Random(1).randbytes(data.stat().st_size)):
@@ -307,6 +309,7 @@ def test_a_full_metadata_disk_refuses_files_and_loses_none():
         cluster.fsck()
 
 
+@pytest.mark.release
 @pytest.mark.skipif(os.geteuid() != 0, reason="mounts a small disk")
 def test_metadata_disk_full_under_a_writer_loses_nothing():
     """The node cannot write its log: calls stall until there is room, and what was acknowledged is there."""

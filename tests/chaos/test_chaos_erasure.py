@@ -69,6 +69,7 @@ def test_two_of_four_servers_are_lost_and_one_comes_back_empty(four: Cluster):
     check(data, four.mount("fresh"), four)
 
 
+@pytest.mark.release
 def test_a_node_with_fragments_is_drained(four: Cluster):
     with pytest.raises(AssertionError, match="needs 5 targets"):
         four.run("pool", "create", "wide", "--erasure", "3+2", "--state", four.state)

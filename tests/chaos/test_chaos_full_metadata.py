@@ -143,6 +143,7 @@ def test_full_store_refuses_and_gets_empty():
         assert all(path.read_bytes() == BYTES for path in made[100::20])
 
 
+@pytest.mark.release
 def test_df_and_status_see_the_limits_coming():
     with (
         cgroup.made("memory") as group,

@@ -100,6 +100,7 @@ def test_without_its_index_a_target_is_read_anew_and_deletes_again(cluster: Clus
     wait_until(lambda: chunks_after_gc(cluster) == len(kept), "the metadata service has them deleted again", 60)
 
 
+@pytest.mark.release
 def test_one_command_makes_a_compressed_tier_whose_orphans_are_found(cluster: Cluster):
     state, bucket = ("--state", cluster.state), cluster.root / "bucket"
     command = ("target", "add", "--object", f"file://{bucket}", *state)
@@ -144,6 +145,7 @@ def test_a_bucket_is_copied_scrubbed_and_drained_like_a_disk(cluster: Cluster):
     assert as_others_see(cluster, files, "other") == files
 
 
+@pytest.mark.release
 def test_cold_files_are_there_after_a_dump_is_restored(cluster: Cluster):
     add(cluster, "chunkserver-1")
     files, config = {cluster.point / "file": os.urandom(MIB)}, cluster.state / "conf/mds-1.toml"

@@ -55,6 +55,7 @@ def test_more_copies_are_made_so_that_a_server_may_be_lost(three: Cluster):
         assert stored_bytes(path) == content
 
 
+@pytest.mark.release
 def test_a_pool_is_removed_when_nobody_uses_it_and_not_before(three: Cluster):
     def refusal(*arguments: object) -> str:
         return one_line(shoal("pool", *arguments, "--state", three.state), 2)

@@ -131,6 +131,7 @@ def impatient_leader(three: Cluster) -> Iterator[None]:
         yield
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("impatient_leader")
 def test_server_that_lost_its_disk_is_replaced_and_returns_empty(three: Cluster, load: Workload):
     data = files(three, 10)
@@ -152,6 +153,7 @@ def test_server_that_lost_its_disk_is_replaced_and_returns_empty(three: Cluster,
     assert [row["id"] for row in rows(three)["chunkserver-2"]] == [new["id"]]
 
 
+@pytest.mark.release
 def test_a_node_is_drained_and_removed_under_load(three: Cluster, load: Workload):
     data = files(three, 10)
     refused = shoal("node", "remove", "chunkserver-1", "--state", three.state)

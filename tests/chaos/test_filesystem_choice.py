@@ -249,6 +249,7 @@ def test_each_command_refuses_a_path_in_another_filesystem_than_the_option(a):
     assert [state(a, name) for name in NAMES] == before
 
 
+@pytest.mark.release
 def test_path_counts_before_the_working_directory_and_copies_may_cross(a):
     prepare(a, "cross", "main")
     assert "filesystem main\n" in a.attempt(f"cd {TOP}/kv && shoal quota set {TOP}/main/cross --files 9999").stderr
@@ -259,6 +260,7 @@ def test_path_counts_before_the_working_directory_and_copies_may_cross(a):
     assert "filesystem main\n" in a.attempt(f"shoal rm {TOP}/main/cross/link").stderr
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("line", FOR_ALL)
 def test_command_for_all_is_not_narrowed_by_the_working_directory(a, line):
     done = a.attempt(f"cd {TOP}/kv && shoal {line}")
@@ -267,6 +269,7 @@ def test_command_for_all_is_not_narrowed_by_the_working_directory(a, line):
     assert not done.stderr.startswith("filesystem ")
 
 
+@pytest.mark.release
 def test_dump_and_check_have_each_filesystem(a):
     a.run("shoal dump /srv/each")
     rows = a.json("shoal status")["filesystems"]
@@ -279,6 +282,7 @@ def test_dump_and_check_have_each_filesystem(a):
     ]
 
 
+@pytest.mark.release
 def test_hold_covers_all_and_its_release_spares_another_hold(a):
     def held() -> list[bool]:
         return [a.json(f"shoal gc status --filesystem {name}")["held"] for name in NAMES]

@@ -91,6 +91,7 @@ def test_filesystems_are_apart_and_each_can_be_named(machines):
     assert [len(a.json(f"shoal s3 key list --filesystem {name}")) for name in data] == [0, 1]
 
 
+@pytest.mark.release
 def test_gateway_serves_the_filesystem_that_is_named(machines):
     a, train, _ = machines
     key = a.json("shoal s3 key create --user root --filesystem kv")
@@ -335,6 +336,7 @@ def test_old_dump_of_the_first_neither_removes_nor_founds_another(machines):
     train.run("shoal umount /mnt/shoal && mount -a")
 
 
+@pytest.mark.release
 def test_page_has_each_filesystem_and_the_health_of_all(machines):
     program = """
 import json, subprocess, time, urllib.request

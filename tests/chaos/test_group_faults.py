@@ -62,6 +62,7 @@ def test_cut_networks(group: MdsGroup, nemesis: Nemesis):
     check_all(group, nemesis.load)
 
 
+@pytest.mark.release
 def test_isolated_leader_stalls_its_clients_and_invents_nothing(group: MdsGroup, nemesis: Nemesis):
     leader, *followers = [group.leader(), *group.followers()]
     for follower in followers:

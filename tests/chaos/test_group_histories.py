@@ -139,6 +139,7 @@ def test_who_joined_before_a_restore_is_told_to_join_again(group: Group) -> None
     wait_for(group, voting(1, 2), "b votes again")
 
 
+@pytest.mark.release
 def test_a_new_cluster_needs_replicas_and_an_existing_one_does_not(group: Group) -> None:
     group.configure("a")
     config, data_dir = group.root / "a.toml", group.root / "a"

@@ -87,6 +87,7 @@ def test_status_and_doctor_name_a_wrong_clock_name_and_authority(make_machines):
             assert (done.returncode, why in done.stdout + done.stderr) == (1, True), done
 
 
+@pytest.mark.release
 def test_client_token_warns_of_full_access_and_readmit_keeps_grants(make_machines):
     server, guest = make_machines("server", "guest")
     server.run("shoal cluster init")
@@ -219,6 +220,7 @@ def test_stop_keeps_quorum_and_last_copy_and_an_announced_server_is_awaited(make
     a.refuses("shoal node resume d --back-in 1h", "is already out")
 
 
+@pytest.mark.release
 def test_backup_dir_of_init_and_join_gets_dumps_and_is_a_new_directory_of_its_own(make_machines):
     a, b = make_machines("a", "b")
     init = "shoal cluster init --disk /srv/disk1 --replicas 1 --backup-dir"

@@ -126,6 +126,7 @@ SCENES = {
 }
 
 
+@pytest.mark.release
 def test_machine_is_set_up_through_some_power_cuts(make_machine):
     attempt = during_init(make_machine, "xfs")
     assert [attempt(step) for step in (21, 35, 1001)] == [True, True, False]

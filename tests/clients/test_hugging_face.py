@@ -161,6 +161,7 @@ def resume(jobs):
     assert jobs.names() == FINISHED
 
 
+@pytest.mark.release
 def test_two_ranks_killed_during_saves_end_with_the_weights_of_an_uninterrupted_job(jobs):
     kill_during_a_save(jobs, 0, "optimizer.pt")
     kill_during_a_save(jobs, 1, "rng_state_1.pth")
@@ -233,6 +234,7 @@ def test_step_that_is_saved_again_at_the_end_of_its_epoch_is_published_once(jobs
     assert jobs.names() == FINISHED
 
 
+@pytest.mark.release
 def test_finished_run_stays_as_it_is_whether_a_job_resumes_it_or_not(jobs):
     anew = changed(TRAINING, "shoalfs.latest_checkpoint(run)", "None")
     assert jobs.run("\n".join([TRAINING, TRAINING, raising(anew, "has reached step 4 before")])) == [0]
@@ -274,7 +276,7 @@ def test_kill_while_the_only_checkpoint_is_saved_anew_leaves_it_to_resume_from(j
     assert (jobs.newest().name, len(jobs.names())) == ("checkpoint-12", len(FINISHED))
 
 
-@pytest.mark.in_ci("12")
+@pytest.mark.release
 @pytest.mark.parametrize("steps", [12, 16])
 def test_kill_while_the_best_checkpoint_is_saved_anew_leaves_it_and_the_newest(jobs, steps):
     options = "save_total_limit=2, eval_strategy='steps', eval_steps=4, load_best_model_at_end=True"
@@ -343,9 +345,7 @@ def test_whole_checkpoint_of_a_plain_trainer_is_not_replaced(jobs):
 
 
 @pytest.mark.in_ci("ranks_library_adds_files_afterwards", "library_skips_saves", "step_that_is_saved_again_*")
-@pytest.mark.parametrize(
-    "way", [pytest.param(way, marks=pytest.mark.release if at % 3 else ()) for at, way in enumerate(WAYS)]
-)
+@pytest.mark.parametrize("way", WAYS)
 def test_project_gets_what_a_plain_trainer_gives_it(jobs, way):
     program = f"import runpy\nrunpy.run_path({str(WAYS_FILE)!r})['compare']({way!r}, '/mnt/shoal')"
     ranks = 2 if way.startswith("ranks_") else 1

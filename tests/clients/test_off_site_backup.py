@@ -219,7 +219,7 @@ def repository(request, cluster: Cluster, there: Path, tmp_path: Path):
     shoal("backup", "untrack", there / "old")
 
 
-@pytest.mark.in_ci("distribution")
+@pytest.mark.release
 def test_backup_restores_exactly_or_says_that_it_has_not(repository: Repository, there: Path):
     script = """mkdir -p team/sub; cd team; echo secret >private; ln private sub/again; touch empty; ln empty empty2
         ln -s $'caf\\xe9' latin; ln -s private link; ln link sub/link; mkfifo fifo; ln fifo fifo2; chmod 640 private

@@ -52,6 +52,7 @@ def run(s3, tmp_path):
     return run
 
 
+@pytest.mark.release
 def test_aws_cli(run, s3, bucket, tree, tmp_path):
     def aws(*arguments):
         return run("/usr/bin/aws", "--endpoint-url", s3.endpoint, *arguments)

@@ -10,6 +10,8 @@ import subprocess
 import sys
 from contextlib import ExitStack, contextmanager
 
+import pytest
+
 from harness.cluster import Cluster, require_fuse, shoal
 from harness.daemons.scraping import own_host, value
 from harness.waits import wait_until
@@ -92,6 +94,7 @@ def configure(root, log_format="json", **of_mds):
     (root / "shoal.toml").write_text(render(tables))
 
 
+@pytest.mark.release
 def test_units_start_reload_and_stop():
     require_fuse()
     metrics = f"{own_host()}:19800"

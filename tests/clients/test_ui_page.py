@@ -145,6 +145,7 @@ def test_advice_fits_a_job_that_creates_files_and_a_server_that_is_down():
         expect(page.locator("h1")).to_have_text("At risk")
 
 
+@pytest.mark.release
 def test_verdict_is_for_the_busiest_mount_until_a_row_is_clicked():
     with opened() as (cluster, page):
         loop = 'cd "$0"; for n in $(seq 100000); do echo $n >$$.$n; $1; done'

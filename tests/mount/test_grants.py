@@ -134,6 +134,7 @@ def test_snapshot_is_read_within_the_grant_only(site, top):
     site.run("snapshot", "remove", "granted")
 
 
+@pytest.mark.release
 def test_data_sets_follow_the_grants_of_their_directories(site, top):
     writer, reader, own, other = site.machine(), site.machine(), inside(top, "team/set"), inside(top, "other/set")
     site.allow(writer, inside(top))
@@ -478,6 +479,7 @@ def test_restricted_lookups_recall_no_writer_above_the_grant(site, top):
     site.umount(second)
 
 
+@pytest.mark.release
 def test_commands_list_what_holds_and_refuse_bad_input(site, top):
     name, path = site.machine(), inside(top)
     site.allow(name, f"{path}//", "--read-only", "--squash", "root", "--uids", "5-9:100", "--gids", "7")
@@ -551,6 +553,7 @@ def test_narrowed_machine_syncs_in_and_out_and_publishes(site, top, tmp_path):
     assert (top / "team/latest/sub/large").read_bytes() == LARGE
 
 
+@pytest.mark.release
 def test_read_under_a_read_only_grant_counts_in_a_cache(site, top):
     (top / "team/kv").mkdir()
     site.run("scratch", "set", top / "team/kv", "--evict-above", "1GiB")

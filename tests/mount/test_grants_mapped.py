@@ -263,6 +263,7 @@ def test_user_outside_the_ranges_changes_own_files_and_no_others(site, kind):
     assert {(one.stat().st_uid, one.stat().st_mode) for one in (stored / "own").iterdir()} == {(NOBODY, 0o100400)}
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("grants", ["differ", "one"])
 def test_outsider_changes_own_files_that_were_loaded_in_bulk(site, grants):
     point = site.there
@@ -304,6 +305,7 @@ def test_private_files_are_loaded_in_bulk_for_a_user_and_not_for_root(site):
     assert code(os.listdir, here) == errno.EACCES
 
 
+@pytest.mark.release
 def test_grants_that_are_added_hold_for_a_running_mount(site):
     name = site.machine()
     for directory in ("first", "read-only", "late"):

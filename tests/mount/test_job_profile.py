@@ -268,6 +268,7 @@ def test_directory_is_shared_only_with_another_mount(own):
     assert f"{point}/jobs/shared" in found["finding"]
 
 
+@pytest.mark.release
 def test_file_that_another_mount_writes_too_is_named_with_its_counts(own):
     path = Path("both", "a\x1b[31m\nb", "log")
     (own.point / path).parent.mkdir(parents=True)

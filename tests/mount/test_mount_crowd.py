@@ -30,10 +30,10 @@ def test_crowd_finds_each_promise_kept(route, seed):
     run(seed, rounds_of(seed, CROWD_SEEDS.get(seed, 10)), route=route)
 
 
-@pytest.mark.in_ci("None-untraced")
+@pytest.mark.release
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("blind", BLIND)
-@pytest.mark.parametrize("seed", [None, *(pytest.param(seed, marks=pytest.mark.release) for seed in CROWD_SEEDS)])
+@pytest.mark.parametrize("seed", [None, *CROWD_SEEDS])
 def test_crowd_on_mounts_that_cannot_see_its_calls(seed, blind):
     if seed is None:
         run(0, [("rivals", "no fault"), ("names", "frozen leader")], blind=blind, route=BLIND_ROUTES[blind])

@@ -74,7 +74,7 @@ def test_change_is_seen_when_it_returns(cluster: Cluster, mnt: Path, expiring: P
         assert inodes(expiring / name) == inodes(mnt / name), name
 
 
-@pytest.mark.in_ci("to/g")
+@pytest.mark.release
 @pytest.mark.parametrize("target", ["from/g", "to/g"])
 def test_name_keeps_no_timeout_from_before_its_rename(cluster: Cluster, mnt: Path, expiring: Path, target: str):
     for name in ("from", "to"):
@@ -127,7 +127,7 @@ def test_container_keeps_its_volume_through_recalls_and_a_takeover(cluster: Clus
     assert (os.listdir(mnt / "image/d"), (mnt / "data/result").read_text()) == ([], "1\n")
 
 
-@pytest.mark.in_ci("words0")
+@pytest.mark.release
 @pytest.mark.parametrize("words", [[], ["starved"]])
 def test_mounts_that_change_each_others_names_go_on(cluster: Cluster, mnt: Path, expiring: Path, words: list[str]):
     """Each holds the directory's lock while it waits for the other, so an invalidation of a name would deadlock."""

@@ -74,6 +74,7 @@ def test_changes_here_and_elsewhere_are_seen_as_on_a_local_disk(cluster: Cluster
         assert events("scanned_used") >= 16, "most were loaded when they were first read"
 
 
+@pytest.mark.release
 def test_loaded_files_stay_while_another_mount_adds_files(cluster: Cluster, mnt: Path):
     names = [str(number) for number in range(600)]  # far more than the writer makes
     with mounted(cluster) as root:

@@ -54,7 +54,7 @@ print(turns, both)
 """
 
 
-@pytest.mark.in_ci("name")
+@pytest.mark.release
 @pytest.mark.parametrize("take", [BY_FLOCK, BY_NAME], ids=["flock", "name"])
 def test_all_mounts_get_their_turn(mnt: Path, there: Path, take: str, tmp_path: Path):
     jobs = [

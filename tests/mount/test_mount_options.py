@@ -110,6 +110,7 @@ def test_a_mount_that_is_read_only(mnt: Path, cluster: Cluster):
         assert options.is_shoal
 
 
+@pytest.mark.release
 def test_it_mounts_and_ends_where_no_path_is_set(cluster: Cluster):
     """As from a boot script, or by a sudo that passes nothing on."""
     with mounted(cluster, "", PATH="") as point:

@@ -59,6 +59,7 @@ def profiled(point: Path, work, *options: str) -> str:
     return out
 
 
+@pytest.mark.release
 def test_profile_has_each_part_and_names_the_files(mount):
     mnt = mount()
     path = mnt / "inner" / "checkpoint"
@@ -84,6 +85,7 @@ def test_profile_has_each_part_and_names_the_files(mount):
     assert [row["total_ms"] for row in told["files"]] == sorted((r["total_ms"] for r in told["files"]), reverse=True)
 
 
+@pytest.mark.release
 def test_file_is_named_although_another_mount_has_changed_its_directory(mount, mnt):
     point = mount()
     (point / "first").mkdir()

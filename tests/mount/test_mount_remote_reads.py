@@ -114,6 +114,7 @@ def repeating(work, threads=4):
         one.result()
 
 
+@pytest.mark.release
 def test_a_restricted_mount_reads_natively_at_random_and_in_order(site):
     with Reader(site, is_narrowed=True) as reader:
         reader.until_native()
@@ -224,6 +225,7 @@ def test_status_names_a_chunkserver_that_keeps_stopping(site):
     site.wait_up()
 
 
+@pytest.mark.release
 @pytest.mark.skipif(not is_there(), reason="libisal2 is not installed")
 def test_fragments_of_a_stopped_chunkserver_are_computed():
     with site_with_file() as site:

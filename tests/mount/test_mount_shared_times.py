@@ -70,7 +70,7 @@ def test_ls_puts_the_last_checkpoint_first(places):
         assert run("ls", "-t", cwd=place).split() == ["final", "step-900"]
 
 
-@pytest.mark.in_ci("wrong clocks")
+@pytest.mark.release
 def test_make_builds_once_for_each_change_of_a_directory(places):
     (places[0] / "Makefile").write_text("index: shards\n\tls shards >index\n")
     shards = shared(places, "shards")

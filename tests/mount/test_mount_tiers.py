@@ -98,6 +98,7 @@ def test_frozen_version_moves_and_stays_sealed(cluster, mnt, cold):
         cluster.run("dataset", "verify", one, "--state", cluster.state)
 
 
+@pytest.mark.release
 def test_a_policy_moves_what_is_not_used(cluster, mnt, cold):
     for name, days in (("old.tar", 40), ("young.tar", 1), ("old.txt", 40), ("kept.tar", 40), ("used.tar", 40)):
         (mnt / name).write_bytes(BYTES)

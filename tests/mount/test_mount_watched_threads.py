@@ -8,6 +8,8 @@ import sys
 import time
 from pathlib import Path
 
+import pytest
+
 from harness.daemons import audited_mount
 from harness.programs import ROOT
 from harness.waits import wait_until
@@ -16,6 +18,7 @@ from mount.test_mount_outages import frozen, prepared, waits_in_fuse
 PTRACE_CONT, PTRACE_SEIZE = 7, 0x4206
 
 
+@pytest.mark.release
 def test_the_event_loop_makes_no_call_that_waits_for_another_process(fresh, tmp_path):
     fresh.up()
     report, other = tmp_path / "report", fresh.point

@@ -50,7 +50,7 @@ def run(checkout: Path, line: str) -> tuple[int, str]:
     return done.returncode, done.stdout
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_failed_run_outlasts_later_ones_and_its_line_repeats_it(checkout: Path):
     (checkout / "tests/property/test_failing.py").write_text(FAILING)
     (checkout / "tests/conformance/test_passing.py").write_text("def test_nothing(): pass")

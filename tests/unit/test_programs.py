@@ -14,7 +14,7 @@ def python(*arguments):
     return subprocess.run([sys.executable, *arguments], cwd=ROOT, env=environment, capture_output=True, text=True)
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_every_program_can_be_imported():
     programs = programs_in(ROOT / "bench") | programs_in(ROOT / "tests/long_runs")
     modules = [".".join(path.relative_to(ROOT).with_suffix("").parts) for path in programs.values()]

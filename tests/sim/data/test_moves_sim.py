@@ -9,7 +9,7 @@ from sim.data.data_run import POOLS
 from sim.seeds import seed_range
 
 
-@pytest.mark.in_ci("copies", "fragments")
+@pytest.mark.in_ci("copies")
 @pytest.mark.long
 @pytest.mark.parametrize("pool", POOLS)
 def test_moves_among_writers_and_faults_keep_all_promises(pool: str) -> None:

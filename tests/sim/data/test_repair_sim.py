@@ -319,7 +319,7 @@ def test_chunk_stored_long_after_a_fence_is_deleted():
     history(21000, "fragments")
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.parametrize("seed", seeds(2, quick=1))
 def test_other_numbers_of_copies_in_any_order_with_other_events(seed: int):
     history(seed, "three", kinds=("crash", "cut", "disk", "move", "mend", "resize"))

@@ -58,7 +58,7 @@ def test_a_name_that_overtakes_a_closed_file_is_found(monkeypatch: pytest.Monkey
     hunt("no place", lambda seed: simulate(PlantedWorld, seed, PLANTED_SECONDS, ()), PLANTED_SEEDS, 2)
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_without_faults_nothing_fails_and_nothing_is_excused():
     world = simulate(FileWorld, 1, SECONDS, ())
     told = {"reads", "writes", "kernel", "commits checked", "checked", "records", "late", "appended late"}

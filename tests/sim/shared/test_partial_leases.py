@@ -104,6 +104,7 @@ def test_a_wrong_clock_does_not_set_times_back(wrong_s):
     run_job(2, script)
 
 
+@pytest.mark.in_ci("close-*", "*-cut")
 @pytest.mark.parametrize("end", ["pause", "failover", "cut"])
 @pytest.mark.parametrize("change", ["close", "create", "rename", "mkdir", "unlink"])
 @pytest.mark.long

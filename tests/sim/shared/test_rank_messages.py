@@ -126,7 +126,7 @@ def stats_of(job):
     return stats
 
 
-@pytest.mark.in_ci("*-2-[02]", "*-12-0")
+@pytest.mark.in_ci("*-2-[02]", "checkpoints-12-0", "log-12-0")
 @pytest.mark.parametrize(("row", "ranks", "pause_s"), CASES)
 @pytest.mark.long
 def test_messages_for_each_rank(row, ranks, pause_s):

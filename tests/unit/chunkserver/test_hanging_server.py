@@ -205,7 +205,7 @@ async def test_orders_for_other_targets_are_carried_out(tmp_path, monkeypatch):
         assert not any(target == HUNG for target, _ in mds.copied)
 
 
-@pytest.mark.long
+@pytest.mark.release
 async def test_a_server_ends_and_starts_while_a_disk_hangs(tmp_path, monkeypatch):
     monkeypatch.setattr("shoalfs.chunkserver.target.target_manager.OPEN_TIMEOUT_MS", 300)
     async with shaky(tmp_path, monkeypatch) as cluster:
@@ -267,7 +267,7 @@ async def check_healed(cluster: Shaky, epoch: int, chunk: int) -> None:
     await use(cluster, HUNG, chunk)
 
 
-@pytest.mark.long
+@pytest.mark.release
 async def test_target_returns_after_each_hang_until_a_sync_fails(tmp_path, monkeypatch):
     async with quickly_healing(tmp_path, monkeypatch) as cluster:
         for epoch, operation in enumerate(("pwritev", "fdatasync"), 2):

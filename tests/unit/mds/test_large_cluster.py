@@ -65,7 +65,7 @@ async def status(session):
     return (await session.read(m.STATUS, m.GetStatus())).body
 
 
-@pytest.mark.long
+@pytest.mark.release
 async def test_mounts_and_status_work_with_a_map_larger_than_a_frame(tmp_path, monkeypatch):
     monkeypatch.setattr(background_plan.BackgroundPlan, "one", lambda self: (step for step in ()))
     disks, store = targets(3_600), LmdbStore.open(str(tmp_path / STORE))

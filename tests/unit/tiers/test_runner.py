@@ -220,8 +220,7 @@ async def test_the_index_outlasts_its_process_is_shared_and_may_be_damaged(clust
     assert "remove it" in caplog.text
 
 
-@pytest.mark.in_ci("0")
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.parametrize("seed", range(2))
 async def test_after_any_changes_the_index_chooses_what_a_walk_would(client, policies, seed):
     chance, records, found = random.Random(seed), Records(client), 0

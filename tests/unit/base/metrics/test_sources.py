@@ -49,7 +49,7 @@ def test_certificate_is_reported_also_when_ended_or_damaged(tmp_path, days):
         assert told() == [{}, {(): False}]
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_servers_and_mount_do_not_import_the_library():
     modules = "shoalfs.__main__, shoalfs.mds.server, shoalfs.chunkserver.server, shoalfs.fs.fuse.mount"
     subprocess.run(

@@ -199,7 +199,7 @@ async def test_so_many_and_no_more(tmp_path):
     assert list((tmp_path / "checking").iterdir()) == []
 
 
-@pytest.mark.long
+@pytest.mark.release
 async def test_many_that_ended_are_not_all_kept(tmp_path):
     async with a_desk(tmp_path) as desk:
         for _ in range(INSPECTIONS_MAX + 3):

@@ -112,7 +112,7 @@ def test_entries_of_older_releases_make_the_groups_that_they_made_then():
     assert [group.targets for group in cluster.map().groups[-len(wanted) :]] == [group.targets for group in wanted]
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_a_pool_of_thousands_of_disks_gets_other_replicas_in_short_steps():
     disks = targets(2_400, racks=10)
     cluster = InventedCluster(disks, groups(disks))

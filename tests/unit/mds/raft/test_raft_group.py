@@ -156,7 +156,7 @@ async def test_a_group_says_how_it_is_at_every_moment_of_an_election(tmp_path):
         assert (await group.leader()).group_status().lease_ms > 0
 
 
-@pytest.mark.long
+@pytest.mark.release
 async def test_readers_without_a_lease_share_rounds(tmp_path):
     # Long timeouts: on a machine that is busy with other things, no other leader shall come in between.
     async with three(tmp_path, RaftTimes(election_min=2.0, election_max=3.0, lease_share=0.0)) as group:

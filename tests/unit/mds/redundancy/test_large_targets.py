@@ -193,7 +193,7 @@ def test_clients_or_the_setting_limit_the_rate(setting, busy, mib):
     assert len(orders_of_seconds(3, bytes_per_s=setting, busy=busy)) * files.CHUNK_BYTES == mib * MIB
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_orders_fit_their_part_of_the_reply():
     assert 2_000 < len(msgspec.msgpack.encode(orders_of_seconds(3, 3_000))) <= 3_000
 
@@ -214,8 +214,7 @@ def test_no_more_copies_are_looked_for_while_repairs_have_no_time():
     assert paused() == [False, False]
 
 
-@pytest.mark.in_ci("True-10")
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.parametrize(("changes_again", "count"), [(False, PER_GROUP), (True, 10)])
 def test_surplus_copies_of_a_large_group_share_one_grace_period(large, monkeypatch, changes_again, count):
     monkeypatch.setattr(misplaced_replicas, "EVICTIONS_PER_TARGET_MAX", 10)
@@ -237,7 +236,7 @@ def test_surplus_copies_of_a_large_group_share_one_grace_period(large, monkeypat
     assert sum(sweep(1_000) for _ in range(20)) == count
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_surplus_copies_do_not_wait_behind_those_of_a_damaged_group(large, monkeypatch):
     monkeypatch.setattr(misplaced_replicas, "ORDERS_PER_HEARTBEAT_MAX", PER_GROUP)
     surplus, groups = misplaced_replicas.MisplacedReplicas(0), large.cluster.map().groups

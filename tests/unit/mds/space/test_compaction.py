@@ -322,7 +322,7 @@ async def test_file_is_compacted_after_its_writer_and_its_leader_are_gone(tmp_pa
             assert await reader.read_file(b"table") == content
 
 
-@pytest.mark.long
+@pytest.mark.release
 async def test_log_that_never_rests_is_compacted_even_while_deletion_is_suspended(tmp_path, monkeypatch):
     monkeypatch.setattr(candidates, "REST_MS", 1 << 40)
     monkeypatch.setattr("shoalfs.mds.redundancy.deletion_guard.is_held", lambda txn: True)

@@ -39,7 +39,7 @@ del pair
 """
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_address_has_the_configured_priority_and_a_forked_process_has_verbs_of_its_own():
     if obstacle := pyverbs_site.obstacle():
         pytest.skip(obstacle)

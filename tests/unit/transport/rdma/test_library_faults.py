@@ -10,7 +10,7 @@ from harness.native import pyverbs_site
 from harness.programs import ROOT
 from shoalfs.transport.native.compile import LANGUAGE, VERBS
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.release  # pyverbs takes minutes to build
 
 
 @pytest.fixture(scope="module")
@@ -34,7 +34,6 @@ def run(tmp_path_factory):
     return run
 
 
-@pytest.mark.in_ci("reload", "unnoticed_reload", "no_shared_receives")
 @pytest.mark.parametrize("fault", ["each_call", "reload", "unnoticed_reload", "no_shared_receives"])
 def test_calls_go_on_and_end_up_on_verbs(run, fault):
     run(fault)
