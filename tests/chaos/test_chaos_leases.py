@@ -188,6 +188,7 @@ def test_mount_stopped_past_its_lease_serves_and_commits_nothing(cluster: Cluste
     cluster.umount("other", may_have_lost=True)
 
 
+@pytest.mark.release
 def test_read_only_mount_stopped_past_its_lease_is_not_stale(cluster: Cluster):
     other = cluster.mount("other", "ro")
     (cluster.point / "f").write_bytes(b"first")
@@ -257,6 +258,7 @@ def test_mounts_agree_at_once_after_the_metadata_service_died(cluster: Cluster):
         cluster.fsck()
 
 
+@pytest.mark.release
 def test_mount_that_ends_without_answers_can_be_killed(cluster: Cluster):
     """A thread of it that waits for an answer of the mount itself waits for ever, and SIGKILL does not end it."""
     other = cluster.mount("other")

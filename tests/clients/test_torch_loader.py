@@ -54,6 +54,7 @@ def numbers(batches):
     return [[int(item.split(b":")[0]) for item in batch] for batch in batches]
 
 
+@pytest.mark.in_ci("0-None", "1-fork", "3-fork")
 @pytest.mark.parametrize(("workers", "start"), [(0, None), (1, "fork"), (3, "fork"), (2, "spawn")])
 def test_epoch_has_each_file_once_in_an_order_of_its_own(dataset, data, workers, start):
     loader = EpochLoader(dataset, BATCH, num_workers=workers, multiprocessing_context=start, collate_fn=list)
@@ -159,6 +160,7 @@ def test_script_with_workers_needs_no_guard_and_no_pickles(cluster, here, data, 
     assert (done.returncode, done.stdout) == (0, 2 * f"{len(data[0])}\n"), done.stderr
 
 
+@pytest.mark.in_ci("0")
 @pytest.mark.parametrize("workers", [0, 2])
 def test_errors_name_the_file(dataset, there, workers):
     (there / "77").unlink()

@@ -89,6 +89,7 @@ def test_a_user_who_lost_a_file_changes_nothing_until_that_is_acknowledged(clust
     assert session_of(cluster)["fenced"] == []
 
 
+@pytest.mark.in_ci("8-only written", "8192-read and written")
 @pytest.mark.parametrize("flags", [os.O_RDWR, os.O_WRONLY], ids=["read and written", "only written"])
 @pytest.mark.parametrize("size_bytes", [8, 8_192])
 def test_the_bytes_of_a_fenced_write_cannot_be_read(cluster, here, flags, size_bytes):

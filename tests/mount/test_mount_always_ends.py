@@ -84,6 +84,7 @@ def test_reads_end_however_many_wait_for_the_pages_they_fill(cluster: Cluster, m
         assert not any(lock.result() for lock in locks)
 
 
+@pytest.mark.in_ci("rw")
 @pytest.mark.parametrize("options", ["rw", "ro"])
 def test_a_read_that_outlasts_a_truncation_gets_no_zeros(cluster: Cluster, mnt: Path, options: str):
     sizes = [0, 1, 4096, 70_000, MIB // 2, MIB - 4096, MIB - 1]
@@ -127,6 +128,7 @@ WAYS: dict[str, Callable[[Path, int], None]] = {
 }
 
 
+@pytest.mark.in_ci("umount", "SIGTERM")
 @pytest.mark.parametrize("way", WAYS)
 def test_nobody_waits_for_a_mount_that_ends(cluster: Cluster, mnt: Path, way: str):
     """It is told of changes in directories that it knows until the very last."""
@@ -217,6 +219,7 @@ def test_a_mount_ends_while_pages_wait_for_chunkservers(cluster: Cluster, mnt: P
     assert not is_mounted(point)
 
 
+@pytest.mark.in_ci("mount", "holder first")
 @pytest.mark.parametrize(
     "killed", ["mount", *(pytest.param(one, marks=needs_resend) for one in ("holder first", "holder last"))]
 )

@@ -323,6 +323,7 @@ def test_more_processes_wait_than_the_mount_has_workers(file: Path, same: Path):
                 process.wait()
 
 
+@pytest.mark.in_ci("paced-8")
 @pytest.mark.parametrize("size", [8, 100_000])
 def test_a_counter_under_a_lock_loses_nothing(mnt: Path, there: Path, size: int):
     """Read, add one, write back, on both mounts: each holder sees what the last one wrote, cached pages or not."""
@@ -347,6 +348,7 @@ for _ in range(60):
     assert int((there / "count").read_bytes()[:8]) == 4 * 120
 
 
+@pytest.mark.in_ci("paced-delete")
 @pytest.mark.parametrize("journal", ["delete", "persist"])
 def test_sqlite_from_two_mounts_at_once(mnt: Path, there: Path, journal: str):
     with sqlite3.connect(mnt / "db") as db:

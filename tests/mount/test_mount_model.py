@@ -158,6 +158,7 @@ def test_a_size_that_is_not_filled_is_a_hole_everywhere(patient, mnt):
             assert (shown["size"], (mnt / "d/f").stat().st_blocks) == (size_bytes, 0)
 
 
+@pytest.mark.in_ci("2-True")
 @pytest.mark.parametrize(("seed", "has_quota"), [(1, False), (2, True)])
 def test_random_calls_give_the_results_of_a_local_directory(cluster, patient, mnt, seed, has_quota):
     with TemporaryDirectory(dir="/var/tmp") as local, ExitStack() as stack:  # /tmp may have no xattrs

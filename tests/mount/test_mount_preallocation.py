@@ -127,6 +127,7 @@ def test_small_files_keep_their_room_without_a_request(limited, top):
     assert [(there / name).read_bytes() for name in ("0", "last")] == [DATA[:size_bytes]] * 2
 
 
+@pytest.mark.release
 def test_many_small_files_cannot_preallocate_much_more_than_their_quota(limited, top):
     limit(limited, top, "300MiB")
     with ExitStack() as stack:
@@ -195,6 +196,7 @@ def test_slice_of_a_mapped_file_has_room_for_its_first_and_last_page(limited, to
     assert (top / "file").read_bytes()[start:end] == DATA[:MIB]
 
 
+@pytest.mark.release
 def test_other_writers_leave_the_reserved_room_of_a_pool():
     """The range begins behind a header, within a page."""
     require_fuse()

@@ -206,12 +206,14 @@ async def compare(cluster, way, size_bytes, uncounted=""):
     assert limited_entries - free_entries < COUNT / 2
 
 
+@pytest.mark.in_ci("plain-*", "*-100")
 @pytest.mark.parametrize("size_bytes", [100, pytest.param(MIB + 1, marks=pytest.mark.long)])
 @pytest.mark.parametrize("way", WAYS)
 async def test_ample_quotas_add_no_request_and_no_log_entry_for_each_file(patient, cluster, way, size_bytes):
     await compare(cluster, way, size_bytes)
 
 
+@pytest.mark.in_ci("*-100", "plain-*")
 @pytest.mark.long
 @pytest.mark.parametrize("size_bytes", [100, MIB + 1])
 @pytest.mark.parametrize("way", [plain, appended, renamed, under_a_lock_file])
