@@ -133,6 +133,9 @@ def onto_a_file(path: Path) -> None:
     [(Path.touch, "doing"), (linked, "doing"), (onto_a_file, "todo"), (Path.mkdir, "todo"), (Path.mkdir, "doing")],
     ids=["file", "linked", "replacing", "directory beside", "directory"],
 )
+@pytest.mark.in_ci(
+    "seen-file", "seen-directory*", "untraced-linked", "untraced-directory", "unseen-file", "unseen-replacing"
+)
 def test_rename_on_two_mounts_has_one_winner(here: Path, there: Path, make, target: str):
     for name in ("todo", "doing"):
         (there / name).mkdir()
@@ -297,6 +300,7 @@ def stage(here: Path, there: Path, count: int) -> None:
 
 
 @pytest.mark.parametrize("way", ["creates", "renames"])
+@pytest.mark.in_ci("seen-renames", "unseen-creates")
 def test_moved_directory_opens_beside_a_busy_program(here: Path, there: Path, way: str):
     stage(here, there, 10)
     with neighbour(here, way):
@@ -307,6 +311,7 @@ def test_moved_directory_opens_beside_a_busy_program(here: Path, there: Path, wa
 
 @pytest.mark.parametrize("target", ["y/{}", "staging/{}", "staging/{}-again"])
 @pytest.mark.parametrize("look", ["lookup", "listing"])
+@pytest.mark.in_ci("seen-*", "*-lookup-staging/{}")
 def test_directory_opens_after_its_second_move(here: Path, there: Path, look: str, target: str):
     """The mount does not learn whether the kernel has followed the first one."""
     stage(here, there, 4)
@@ -330,7 +335,8 @@ def test_path_through_several_moved_directories_opens(here: Path, there: Path):
             assert (here / path / "part").read_text() == "whole"
 
 
-@pytest.mark.parametrize("seed", [6, 7, *(pytest.param(seed, marks=pytest.mark.release) for seed in (8, 9))])
+@pytest.mark.parametrize("seed", range(6, 10))
+@pytest.mark.in_ci("seen-6", "untraced-7", "unseen-8")
 def test_directories_open_after_random_moves(here: Path, there: Path, seed: int):
     """Without a neighbour the kernel follows a move at once. With one it mostly fails to."""
     chance = random.Random(seed)
@@ -441,6 +447,7 @@ def move_away_and_back(here: Path, there: Path, name: str) -> None:
     (there / "final" / name).rename(there / "staging" / name)
 
 
+@pytest.mark.in_ci("seen")
 def test_directory_that_has_come_back_opens_after_a_rename(here: Path, there: Path):
     stage(here, there, 4)
     for name in "0123":
@@ -526,6 +533,7 @@ def calls_in(fd: int) -> dict[str, object]:
 
 
 @pytest.mark.parametrize("way", ["here", "elsewhere", "replaced"])
+@pytest.mark.in_ci("here", "elsewhere")
 def test_removed_directory_is_as_on_linux(cluster: Cluster, mnt: Path, there: Path, tmp_path: Path, way: str):
     def removed(here: Path, there: Path) -> int:
         for name in ("d", "e"):
