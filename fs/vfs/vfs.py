@@ -348,9 +348,9 @@ class Vfs:
         await self._scans.fetch_named(who, directory, paths)
 
     def offer_listed(self, directory: InodeId, entries: Iterable[m.DirEntry]) -> None:
-        """Let the native extension answer the lookups of those files of which this mount knows nothing else."""
+        """Let the native extension answer the lookups of these entries, except for files that this mount has in use."""
         find = self._file_table.find
-        shown = self.shown(directory, [one for one in entries if one.inode.is_file and find(one.inode.ino) is None])
+        shown = self.shown(directory, [one for one in entries if find(one.inode.ino) is None])
         access_times = self.attributes.access_times
         self.repeats.listed(directory, shown if access_times is None else access_times.listed(shown))
 

@@ -57,3 +57,14 @@ def test_small_files_that_are_read_from_their_end_need_neither_python_nor_the_le
                 assert file.read() == contents[name]
         assert python_requests("read") - entered < len(later) / 2
         assert requests() - asked < len(later) / 2
+
+
+def test_walk_of_many_directories_looks_them_up_without_python(cluster: Cluster, mnt: Path):
+    """The kernel requests attributes only with the first part of a listing."""
+    with mounted(cluster) as root:
+        for number in range(900):
+            (root / mnt.name / str(number)).mkdir()
+    with mounted(cluster) as root:
+        entered = python_requests("lookup")
+        assert len([*os.walk(root / mnt.name)]) == 901
+        assert python_requests("lookup") - entered < 90
