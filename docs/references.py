@@ -87,6 +87,7 @@ from shoalfs.mds.messages import (
     Snapshot,
     Trashed,
     Usage,
+    UserRules,
 )
 from shoalfs.mds.messages.backups import BackupStatus
 from shoalfs.mds.messages.change_log import LogState, Phase
@@ -439,7 +440,8 @@ JSON: Final[Mapping[str, Callable[[], object]]] = {
     "shoal dataset show": lambda: dataclasses.asdict(_VERSION) | {"image": "text"},
     "shoal dataset diff": lambda: [{"change": "text", "path": "text"}],
     "shoal snapshot create": lambda: snapshot.as_row(_of(Snapshot)),
-    "shoal snapshot list": lambda: snapshot.as_json([snapshot.as_row(_of(Snapshot))], 1),
+    "shoal snapshot list": lambda: snapshot.as_json([snapshot.listed_row(_of(Snapshot), UserRules())], 1),
+    "shoal snapshot limits": lambda: msgspec.structs.asdict(UserRules()),
     "shoal snapshot versions": lambda: [
         {"snapshot": "text", "taken_ns": 1, "mtime_ns": 1, "size_bytes": 1, "path": "text"}
     ],

@@ -33,6 +33,7 @@ from shoalfs.fs.vfs.job_quotas import JobQuotas
 from shoalfs.fs.vfs.link_targets import LinkTargets
 from shoalfs.fs.vfs.open_files import Caching, OpenFiles
 from shoalfs.fs.vfs.outsiders import Outsiders
+from shoalfs.fs.vfs.own_snapshots import OwnSnapshots
 from shoalfs.fs.vfs.removals import Process, Removals
 from shoalfs.fs.vfs.repeated_answers import RepeatedAnswers
 from shoalfs.fs.vfs.still_directories import StillDirectories
@@ -62,8 +63,10 @@ class Vfs:
         self.whole_files = WholeFiles(core)
         derived = DerivedAttributes(core, pending, files, attributes)
         self.trash = trash = TrashRequests(core.metadata, pending)
-        jobs = JobQuotas(core, pending)
-        self.xattrs = Xattrs(core.metadata, pending, derived, trash, jobs, attributes.seen, files.commit_written)
+        jobs, snapshots = JobQuotas(core, pending), OwnSnapshots(core, pending)
+        self.xattrs = Xattrs(
+            core.metadata, pending, derived, trash, jobs, snapshots, attributes.seen, files.commit_written
+        )
         self.repeats = RepeatedAnswers(core.handles, attributes)
         self.removals = Removals(core.metadata.now_ns)
         self.still = StillDirectories(core.metadata)

@@ -11,8 +11,9 @@ from shoalfs.fs.meta.metadata_cache import MetadataCache
 from shoalfs.fs.pending.changes import PendingChanges
 from shoalfs.fs.vfs.derived_attributes import DerivedAttributes
 from shoalfs.fs.vfs.job_quotas import JobQuotas
+from shoalfs.fs.vfs.own_snapshots import OwnSnapshots
 from shoalfs.fs.vfs.trash_requests import TrashRequests
-from shoalfs.host import trash_attribute
+from shoalfs.host import snapshot_attribute, trash_attribute
 from shoalfs.host.mount_attributes import JOB_QUOTA
 from shoalfs.mds import messages as m
 
@@ -56,6 +57,7 @@ class Xattrs:
         derived: DerivedAttributes,
         trash: TrashRequests,
         job_quotas: JobQuotas,
+        snapshots: OwnSnapshots,
         seen: Callable[[m.Inode], m.Inode],
         commit_written: Callable[[InodeId], Awaitable[None]],
     ) -> None:
@@ -65,6 +67,7 @@ class Xattrs:
         self._derived = derived
         self._trash = trash
         self._job_quotas = job_quotas
+        self._snapshots = snapshots
         self._seen = seen
 
     async def _rights_of(self, ino: InodeId) -> m.Inode:
@@ -85,6 +88,8 @@ class Xattrs:
             return await self._trash.answer(who, ino, name)
         if name.startswith(JOB_QUOTA):
             return await self._job_quotas.answer(who, ino, name)
+        if name.startswith(snapshot_attribute.PREFIX):
+            return await self._snapshots.answer(who, ino, name)
         if name.startswith(b"system.shoal.") and (value := await self._derived.get(who, ino, name)) is not None:
             return value
         if name == m.USAGE_XATTR:
@@ -113,6 +118,9 @@ class Xattrs:
             return
         if name.startswith(JOB_QUOTA):
             self._job_quotas.put(who, ino, name, value)
+            return
+        if name.startswith(snapshot_attribute.PREFIX):
+            self._snapshots.put(who, ino, name, value)
             return
         permissions = _permissions_of(value) if name == m.ACL_ACCESS and not flags else None
         known = None if permissions is None else self._metadata.known(ino)

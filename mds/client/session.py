@@ -277,6 +277,13 @@ class MdsClient:
         self.permits.learn(reply.body)
         return reply
 
+    async def ask_patiently[Q: msgspec.Struct, A: msgspec.Struct](
+        self, method: Method[Q, A], request: Q, attempt_ms: int
+    ) -> A:
+        """Send a request without a session that may take so long, and that a repetition would begin anew."""
+        async with self._places:
+            return (await self._leader.call(method, request, attempt_ms)).body
+
     async def ask[Q: msgspec.Struct, A: msgspec.Struct](self, method: Method[Q, A], request: Q) -> A:
         """Read under this session: a request without one would end silent sessions that may be about to return."""
         with suppress(SessionGone):

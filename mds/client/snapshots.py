@@ -7,7 +7,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from shoalfs.base.errors import PosixError, from_wire
+from shoalfs.base.errors import NotAllowed, PosixError, from_wire
 from shoalfs.base.ids import InodeId
 from shoalfs.base.method import Message, Nothing
 from shoalfs.mds import messages as m
@@ -78,7 +78,7 @@ class SnapshotClient:
             page = (await self._leader.call(m.LIST_SNAPSHOTS, request)).body
             found += page.snapshots
             if page.eof:
-                return m.SnapshotListing(tuple(found), True, page.held_bytes)
+                return replace(page, snapshots=tuple(found))
 
     async def remove(self, snapshot: m.Snapshot) -> None:
         """Remove a snapshot; this may be repeated. The leader frees its space afterwards."""
@@ -89,6 +89,12 @@ class SnapshotClient:
 
     async def set_schedule(self, schedule: m.Schedule) -> None:
         await self._mutate(m.Op.SET_SCHEDULE, schedule)
+
+    async def set_user_rules(self, rules: m.UserRules) -> None:
+        try:
+            await self._mutate(m.Op.SET_USER_SNAPSHOTS, rules)
+        except NotAllowed as error:  # an operator has listed the rules before
+            raise PosixError(errno.EOPNOTSUPP, m.UPGRADE_FOR_USERS) from error
 
     async def note_backup(self, backup: m.OffSiteBackup) -> None:
         await self._mutate(m.Op.NOTE_BACKUP, backup)

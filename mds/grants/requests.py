@@ -287,6 +287,13 @@ def _list_own_trash(reach: Reach, request: m.ListOwnTrash) -> Any:
     return _as_caller(reach, request.ino, replace(request, query=replace(request.query, uid=None), grants=grants))
 
 
+def _own_snapshots(reach: Reach, request: m.UserRequest) -> Any:
+    """Users under different grants may have the same id."""
+    root = reach.require(request.ino).root
+    changes = request.take is not None or bool(request.remove)
+    return _as_caller(reach, request.ino, replace(request, grant_root=root), writes=changes)
+
+
 def _covered_ones(reach: Reach, request: m.CountReads | m.InodeList | GetContention) -> Any:
     if len(request.inos) > m.INODES_LISTED_MAX:
         return request  # it is refused for that
@@ -317,6 +324,7 @@ RULES: Final[dict[AnyMethod, Callable[[Reach, Any], Any]]] = {
     m.GET_USAGE: _get_usage,
     m.GET_CREDITS: _get_credits,
     m.LIST_OWN_TRASH: _list_own_trash,
+    m.OWN_SNAPSHOTS: _own_snapshots,
     m.COUNT_READS: _covered_ones,
     m.FIND_WRITTEN: _covered_ones,
     GET_CONTENTION: _covered_ones,

@@ -17,6 +17,7 @@ import secrets
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Final
 
@@ -24,9 +25,9 @@ import msgspec
 import trio
 
 from shoalfs.base.errors import NotLeader, PosixError, ShoalError, from_wire
-from shoalfs.base.ids import SessionId, TargetId
+from shoalfs.base.ids import ROOT_INODE, InodeId, SessionId, TargetId
 from shoalfs.base.method import Message, Nothing
-from shoalfs.base.versions import MIRRORS
+from shoalfs.base.versions import MIRRORS, USER_SNAPSHOTS
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster.map_index import MapIndex
 from shoalfs.mds.leader.background_plan import Readable
@@ -34,8 +35,12 @@ from shoalfs.mds.leader.group_commit import GroupCommit
 from shoalfs.mds.leader.service import MdsService
 from shoalfs.mds.leader.state import LeaderState
 from shoalfs.mds.leases.commit_all import Writers
-from shoalfs.mds.model.history.coverage import all_snapshots
+from shoalfs.mds.model import inode as inodes
+from shoalfs.mds.model.history.coverage import all_snapshots, user_rules
+from shoalfs.mds.ops.history.snapshots import check_name, check_root
+from shoalfs.mds.ops.history.users import check_user
 from shoalfs.mds.query import differences, history, reads
+from shoalfs.mds.query.directory_names import Budget, BudgetSpentError, DirectoryNames
 from shoalfs.mds.redundancy import used_chunks
 from shoalfs.mds.store import keys
 from shoalfs.process.shared_timer import next_period
@@ -55,6 +60,7 @@ _SCHEDULED_TOGETHER_MAX: Final = 100
 _ABANDONED_NS: Final = 7 * 86_400 * 10**9  # the snapshot of a backup that was killed, and never ran again
 _PAGE_ITEMS: Final = 4_000
 _PAGE_S: Final = 1.0  # then the reply has what was found so far
+_PATH_ROWS: Final = 5_000  # that one step of finding a path reads
 _SILENT: Final = (m.TargetState.DOWN, m.TargetState.OUT)
 
 
@@ -77,6 +83,8 @@ class HistoryService:
         self._network = network
         self._taking: Counter[bytes] = Counter()  # the tokens of requests that are being served
         self._retry_at: dict[str, float] = {}
+        self._names = DirectoryNames()
+        service.add(m.OWN_SNAPSHOTS, self._for_user)
         service.add(m.TAKE_SNAPSHOT, self._take_one)
         service.add(m.COMPARE_SNAPSHOTS, self._compare)
         service.add(m.LIST_CACHES, self._list_caches)
@@ -198,6 +206,46 @@ class HistoryService:
                         text = f"the targets of placement group {group.id} are down: see `shoal status`"
                         raise PosixError(errno.EIO, text)
 
+    # --- for users ---------------------------------------------------------------------------------------------------
+
+    async def _for_user(self, call: Call, request: m.UserRequest, payload: memoryview) -> m.UserListing:
+        """A name that is to be removed need not exist, so that the request can be repeated."""
+        await self._metadata.leading()
+        with self._store.read() as txn:
+            if not USER_SNAPSHOTS.is_in(reads.cluster_version(txn)):
+                raise PosixError(errno.EOPNOTSUPP, m.UPGRADE_FOR_USERS)
+            own = history.of_user(txn, request).snapshots
+        uid, made = request.who.uid, None
+        for one in own:
+            if one.name in request.remove or one.name.rpartition("~")[0] in request.remove:
+                await self._remove(one, f"user {uid} has asked for it")
+        if request.take is not None:
+            wanted = m.CreateSnapshot(
+                request.take, request.ino, b"", request.token, owner=uid, grant_root=request.grant_root
+            )
+            with self._store.read() as txn:  # also here, because taking one makes other clients commit
+                check_name(wanted.name, m.SNAPSHOT_NAME_BYTES_MAX)
+                check_root(txn, wanted.root)
+                if not any(one.name == m.user_name(wanted.name, uid) for one in own):
+                    check_user(txn, wanted, self._batcher.now_ns())
+            path = await self._path_of(request.ino)
+            made = await self._take_one(call, msgspec.structs.replace(wanted, path=path), payload)
+        with self._store.read() as txn:
+            listing = history.of_user(txn, request)
+        return msgspec.structs.replace(listing, taken=made.name, lacks_writes=bool(made.missing)) if made else listing
+
+    async def _path_of(self, directory: InodeId) -> bytes:
+        """As much as is recorded. A user's word does not count: root restores from snapshots by their paths."""
+        path = b""
+        while directory != ROOT_INODE and len(path) <= m.SNAPSHOT_PATH_BYTES_MAX:
+            await trio.lowlevel.checkpoint()
+            with self._store.read() as txn, suppress(BudgetSpentError):
+                inode = inodes.load(txn, directory)
+                if (name := self._names.find(txn, inode, Budget(_PATH_ROWS))) is None:
+                    raise PosixError(errno.ESTALE, "the directory was removed")
+                path, directory = b"/" + name + path, inode.parent
+        return path or b"/"
+
     # --- comparing ---------------------------------------------------------------------------------------------------
 
     async def _compare(self, call: Call, request: m.Comparison, payload: memoryview) -> m.Differences:
@@ -270,12 +318,16 @@ class HistoryService:
 
     async def _sweep(self) -> None:
         """The oldest first, so that few rows are handed on twice."""
+        with self._store.read() as txn:
+            rules = user_rules(txn)
         for snapshot in self._state.history().living:
             if _is_pending(snapshot) and snapshot.token not in self._taking:
                 if snapshot in self._state.history().living:  # it may have been confirmed during this loop
                     await self._remove(snapshot, "it was not completed")
             elif snapshot.is_for_backup and time.time_ns() - snapshot.created_ns > _ABANDONED_NS:
                 await self._remove(snapshot, "its backup has not ended within a week")
+            elif (expires_ns := rules.expires_ns(snapshot)) is not None and time.time_ns() >= expires_ns:
+                await self._remove(snapshot, "it has expired")
         with self._store.read() as txn:
             removed = [one.generation for one in all_snapshots(txn) if one.state is m.SnapshotState.REMOVED]
         for generation in removed:

@@ -8,9 +8,12 @@ from typing import Final
 
 from shoalfs.base.ids import InodeId, SessionId, TargetId
 from shoalfs.base.method import Message
-from shoalfs.mds.messages.records import Inode
+from shoalfs.mds.messages.records import Credentials, Inode
 
-SNAPSHOTS_MAX: Final = 4_096
+SNAPSHOTS_MAX: Final = 4_096  # of operators, schedules and mirrors
+USER_SNAPSHOTS_MAX: Final = 4_096  # of all users together, beside those
+OWN_SNAPSHOTS_MAX: Final = 64  # the most that an operator can allow each user
+USER_LIFE_S_MAX: Final = 366 * 86_400
 MIRROR_SNAPSHOTS_MAX: Final = 16  # of one mirror; each records the changes for itself
 CACHES_OMITTED_MAX: Final = 256  # by a mirror's snapshot; it holds further ones as it holds scratch directories
 INDEXED_TOGETHER_MAX: Final = 500  # names and directories in one INDEX_NAMES
@@ -21,6 +24,12 @@ SNAPSHOT_NAME_BYTES_MAX: Final = 128
 SNAPSHOT_PATH_BYTES_MAX: Final = 255  # of a directory's path that is recorded, for people
 TAKE_MS: Final = 120_000  # by then the leader has taken a snapshot, or has given up
 UPGRADE_FOR_MIRRORS: Final = "a mirror needs a finished upgrade of the cluster: run `shoal cluster upgrade finish`"
+UPGRADE_FOR_USERS: Final = "users' snapshots need a finished upgrade of the cluster: `shoal cluster upgrade finish`"
+
+
+def user_name(name: str, uid: int) -> str:
+    """The full name of a user's snapshot. No other name has a tilde, so nobody can take one that another needs."""
+    return f"{name}~{uid}"
 
 
 def recorded_path(path: bytes) -> bytes:
@@ -43,6 +52,25 @@ class MissingWrites(Message, frozen=True):
     def __str__(self) -> str:
         why = "it has stopped responding" if self.has_ended else "a quota or a pool is full"
         return f"session {self.session} ({self.client!r}) has not committed its last writes: {why}"
+
+
+class Charge(Message, frozen=True):
+    """What a user's snapshot holds of the account with this row ``V`` (`mds/model/history/charges.py`)."""
+
+    account: bytes
+    size_bytes: int
+    files: int
+    takes_all: bool = False  # also of files that count in other accounts
+
+
+class UserRules(Message, frozen=True):
+    """How many snapshots each user may have, and when they expire. ``count`` 0: users take none."""
+
+    count: int = 4
+    life_s: int = 7 * 86_400
+
+    def expires_ns(self, snapshot: Snapshot) -> int | None:
+        return None if snapshot.owner is None else snapshot.created_ns + self.life_s * 10**9
 
 
 class Snapshot(Message, frozen=True):
@@ -71,6 +99,9 @@ class Snapshot(Message, frozen=True):
     mirror: str = ""
     caches: tuple[InodeId, ...] = ()  # the directories whose contents it omits
     name_index: int = 0  # see `mds/model/history/tracking.py`
+    owner: int | None = None  # the user who has taken it; None: an operator
+    grant_root: InodeId = InodeId(0)  # of the grant under which that was done, if by a restricted client
+    charges: tuple[Charge, ...] = ()
 
     def omits(self, directory: Inode) -> bool:
         """Whether it leaves out the contents of a directory that had this record."""
@@ -88,6 +119,8 @@ class CreateSnapshot(Message, frozen=True):
     is_for_backup: bool = False
     schedule: str = ""
     mirror: str = ""
+    owner: int | None = None
+    grant_root: InodeId = InodeId(0)
 
 
 class ConfirmSnapshot(Message, frozen=True):
@@ -173,6 +206,28 @@ class SnapshotListing(Message, frozen=True):
     snapshots: tuple[Snapshot, ...]
     eof: bool
     held_bytes: int
+    user_rules: UserRules = UserRules()
+
+
+class UserRequest(Message, frozen=True):
+    """List the user's snapshots: after removing some, or taking one of the directory ``ino``. Names may be short or
+    full. ``grant_root`` is set by the leader: a restricted client sees only those that were taken under its grant."""
+
+    who: Credentials
+    ino: InodeId
+    take: str | None = None
+    remove: tuple[str, ...] = ()
+    token: bytes = b""
+    grant_root: InodeId = InodeId(0)
+
+
+class UserListing(Message, frozen=True):
+    """Each snapshot has only the charge of its owner."""
+
+    snapshots: tuple[Snapshot, ...]
+    rules: UserRules
+    taken: str = ""  # its full name
+    lacks_writes: bool = False
 
 
 class ScheduleListing(Message, frozen=True):

@@ -42,6 +42,8 @@ from shoalfs.mds.messages.history import (
     Snapshot,
     SnapshotListing,
     SyncTarget,
+    UserListing,
+    UserRequest,
 )
 from shoalfs.mds.messages.namespace import Entry, NoteReads
 from shoalfs.mds.messages.operations import Mutate, Mutated
@@ -185,6 +187,7 @@ COMPARE_SNAPSHOTS: Final = Method(
     580, "mds.compare_snapshots", Comparison, Differences, roles=OPERATORS, has_long_reply=True
 )
 LIST_CACHES: Final = Method(581, "mds.list_caches", ListCaches, CacheListing, roles=OPERATORS, has_long_reply=True)
+OWN_SNAPSHOTS: Final = Method(582, "mds.own_snapshots", UserRequest, UserListing, roles=CLIENTS)
 SYNC_TARGET: Final = Method(230, "chunk.sync_target", SyncTarget, Nothing, roles=frozenset({MDS}))
 
 assert _BULK <= PAYLOAD_BYTES_MAX

@@ -10,7 +10,16 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from shoalfs.base.method import Message, Nothing
-from shoalfs.base.versions import BULK_REAPING, MIRRORS, PLANNED_STOPS, PREALLOCATION, REMOVALS, SCRATCH_RULES, Feature
+from shoalfs.base.versions import (
+    BULK_REAPING,
+    MIRRORS,
+    PLANNED_STOPS,
+    PREALLOCATION,
+    REMOVALS,
+    SCRATCH_RULES,
+    USER_SNAPSHOTS,
+    Feature,
+)
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.change_log import FinishWrites, SetChangeLog, TendChangeLog
 from shoalfs.mds.messages.grants import ChangeGrants, MarkRealm
@@ -40,6 +49,7 @@ from shoalfs.mds.ops.data.trim import trim
 from shoalfs.mds.ops.history.index_names import index_names
 from shoalfs.mds.ops.history.schedules import note_backup, set_schedule
 from shoalfs.mds.ops.history.snapshots import confirm_snapshot, create_snapshot, remove_snapshot, sweep_snapshot
+from shoalfs.mds.ops.history.users import set_user_snapshots
 from shoalfs.mds.ops.mirrors import set_mirror
 from shoalfs.mds.ops.namespace.apply_repair import apply_repair
 from shoalfs.mds.ops.namespace.change_log import finish_writes, set_change_log, tend_change_log
@@ -177,6 +187,7 @@ OPERATIONS: Final[dict[m.Op, Row]] = {
     m.Op.REMOVE_SNAPSHOT: Row(m.RemoveSnapshot, Nothing, remove_snapshot, m.OPERATORS, NEVER),
     m.Op.SWEEP_SNAPSHOT: Row(m.SweepSnapshot, m.Swept, sweep_snapshot, LEADER_ONLY, NEVER),
     m.Op.INDEX_NAMES: Row(m.IndexNames, Nothing, index_names, LEADER_ONLY, NEVER, MIRRORS),
+    m.Op.SET_USER_SNAPSHOTS: Row(m.UserRules, Nothing, set_user_snapshots, m.OPERATORS, NEVER, USER_SNAPSHOTS),
     m.Op.SET_SCHEDULE: Row(m.Schedule, Nothing, set_schedule, m.OPERATORS, NEVER),
     m.Op.NOTE_BACKUP: Row(m.OffSiteBackup, Nothing, note_backup, m.OPERATORS, NEVER),
     m.Op.SET_LIMIT: Row(Limit, Nothing, set_limit, m.OPERATORS, NEVER),

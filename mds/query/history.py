@@ -1,4 +1,4 @@
-"""Reads for operators: snapshots of directories, when their schedules are due, and off-site backups. Pure.
+"""Reads: snapshots of directories, when their schedules are due, and off-site backups. Pure.
 
 The periods of a schedule begin at multiples of its length, counted in UTC from 1970. It is due while the present period
 has no snapshot of it. So a new leader needs no memory, and a cluster that was stopped takes one snapshot, not many.
@@ -13,10 +13,12 @@ from msgspec.structs import replace
 
 from shoalfs.base.errors import BadMessage
 from shoalfs.base.ids import InodeId
+from shoalfs.base.versions import USER_SNAPSHOTS
 from shoalfs.mds import messages as m
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model import scratch, usage
-from shoalfs.mds.model.history.coverage import History, all_snapshots, is_listed
+from shoalfs.mds.model.history.coverage import History, all_snapshots, is_listed, user_rules
+from shoalfs.mds.query import reads
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn
 
@@ -32,7 +34,18 @@ def list_snapshots(txn: ReadTxn, request: m.ListSnapshots) -> m.SnapshotListing:
         raise BadMessage(f"{request.after} is no generation of a snapshot")
     ready = (one for one in all_snapshots(txn, request.after) if one.state is m.SnapshotState.READY)
     page = tuple(islice(ready, _LISTED_MAX))
-    return m.SnapshotListing(page, len(page) < _LISTED_MAX, max(0, inodes.load_counters(txn).held_bytes))
+    return m.SnapshotListing(
+        page, len(page) < _LISTED_MAX, max(0, inodes.load_counters(txn).held_bytes), user_rules(txn)
+    )
+
+
+def of_user(txn: ReadTxn, request: m.UserRequest) -> m.UserListing:
+    own = (
+        replace(one, charges=one.charges[:1])
+        for one in all_snapshots(txn)
+        if one.owner == request.who.uid and is_listed(one) and request.grant_root in (0, one.grant_root)
+    )
+    return m.UserListing(tuple(own), user_rules(txn))
 
 
 def by_schedule(snapshots: Iterable[m.Snapshot]) -> Mapping[tuple[str, InodeId], list[m.Snapshot]]:
@@ -67,7 +80,8 @@ def protection(txn: ReadTxn, history: History, directory: InodeId) -> m.Snapshot
     period_s, keep = min(
         ((one.period_s, one.keep) for one in stored if usage.of_directory(one.root) in above), default=(0, 0)
     )
-    return replace(found, period_s=period_s, keep=keep)
+    may_take = USER_SNAPSHOTS.is_in(reads.cluster_version(txn)) and user_rules(txn).count > 0
+    return replace(found, period_s=period_s, keep=keep, may_take=may_take)
 
 
 def status(txn: ReadTxn, now_ns: int, failures: Mapping[str, str]) -> m.SnapshotStatus:

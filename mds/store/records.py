@@ -16,7 +16,7 @@ from shoalfs.base.method import Message
 from shoalfs.mds.messages import Extent, Inode, Outcome, PlacementGroup, Pool, Quota, Target, Upkeep, Usage
 from shoalfs.mds.messages.change_log import ChangeRow, LogState, Unfinished
 from shoalfs.mds.messages.grants import GrantPolicy, Grants
-from shoalfs.mds.messages.history import OffSiteBackup, Schedule, Snapshot
+from shoalfs.mds.messages.history import OffSiteBackup, Schedule, Snapshot, UserRules
 from shoalfs.mds.messages.jobs import Limits
 from shoalfs.mds.messages.membership import Members
 from shoalfs.mds.messages.mirrors import Mirrors
@@ -186,6 +186,7 @@ class HistoryRow(Message, frozen=True):
     generation: int = 0
     view: int = 0
     changes: int = 0
+    user_rules: UserRules | None = None  # from cluster version 17 on; None: the defaults
 
 
 class Applied(Message, frozen=True):
@@ -327,7 +328,7 @@ MEMBERS: Final = Codec(Members, optional_from="readers")
 UPKEEP: Final = Codec(Upkeep, optional_from="dumped_ns")
 GRANTS: Final = Codec(Grants)
 GRANT_POLICY: Final = Codec(GrantPolicy, optional_from="cleartext_networks")
-HISTORY: Final = Codec(HistoryRow)
+HISTORY: Final = Codec(HistoryRow, optional_from="user_rules")
 SNAPSHOT: Final = Codec(Snapshot, optional_from="missing")
 SCHEDULE: Final = Codec(Schedule)
 OFF_SITE: Final = Codec(OffSiteBackup)

@@ -343,7 +343,7 @@ def test_no_command_sends_a_user_to_an_operators_remedy(cluster, mnt, home):
             return code, printed.read()
 
     point = mountinfo.mount_of(str(mnt), mountinfo.mounts()).point
-    refused = [("top",), ("quota", "set", home, "--files", 1), ("snapshot", "create", home, "x"), ("pin", home)]
+    refused = [("top",), ("quota", "set", home, "--files", 1), ("snapshot", "limits"), ("pin", home)]
     for arguments in (*refused, ("scratch", "set", home), ("umount", point), ("handover", point), ("down",)):
         code, text = as_user(lambda arguments=arguments: said(*arguments))
         assert code, arguments

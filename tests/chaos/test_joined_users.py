@@ -78,7 +78,7 @@ def test_user_of_a_joined_client_has_the_rights_of_its_mount(make_machines):  # 
         assert train1.json(f"{prefix} shoal tier where /mnt/shoal/team".strip())[0]["size_bytes"] == 300_000
     train1.refuses(f"{AS_USER} shoal quota get --user 1000", "Permission denied")
     for command in (
-        "snapshot list /mnt/shoal/team",
+        "snapshot schedule set /mnt/shoal/team --daily 1",
         "scratch set /mnt/shoal/team",
         "tier find /mnt/shoal/team",
         "fsck",

@@ -17,6 +17,7 @@ from harness.faults.held import needs_resend
 from harness.users import NOBODY, run_as
 from harness.waits import until_leased, wait_until
 from shoalfs.fs.holder import status
+from shoalfs.host import snapshot_attribute
 from shoalfs.host.state_dir import StateDir
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="becoming another user takes root")
@@ -370,3 +371,19 @@ def test_steps_of_a_mapped_mount_survive_a_new_leader(site):
     owners = {path.name: path.stat().st_uid for path in (site.whole / "ranges/restart").iterdir()}
     assert owners == dict.fromkeys(NAMES, 501_000)
     site.wait_up()
+
+
+def test_snapshots_belong_to_the_mapped_user_under_one_grant(site):
+    def names(directory, **request):
+        listing = snapshot_attribute.ask(str(directory), "snapshot", snapshot_attribute.Request(**request))
+        return [one.name for one in listing.snapshots]
+
+    own, other = site.here / "ranges/snapshotted", site.here / "squash/snapshotted"
+    as_user(1000, os.mkdir, own)
+    assert as_user(1000, partial(names, own, take="s")) == ["s~501000"]
+    as_user(501_000, os.mkdir, other)  # the same stored id, under another grant
+    assert as_user(501_000, partial(names, other, remove=("s",))) == []
+    with pytest.raises(AssertionError, match="is not yours"):
+        as_user(0, partial(names, own, take="t"))
+    assert as_user(1000, names, own) == ["s~501000"]
+    assert as_user(1000, partial(names, own, remove=("s",))) == []

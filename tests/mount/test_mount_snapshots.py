@@ -7,12 +7,14 @@ import random
 import shutil
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 import shoalfs
 from harness.cluster import Cluster, shoal
+from harness.commands import run_command
 from harness.daemons.stored import describe
 from harness.users import NOBODY, run_as
 from harness.waits import wait_until
@@ -306,3 +308,54 @@ def test_mirror_sees_scratch_open_logs_and_differences(cluster: Cluster, mnt: Pa
     assert items[b"moved/log"].ranges == ((len(LARGE), len(LARGE) + 4),)
     assert (mnt / ".snapshots" / new.name / "moved/log").read_bytes() == LARGE + b"more"
     assert (mnt / ".snapshots" / old.name / "runs/7").read_bytes() == b"x"
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="becoming another user takes root")
+def test_users_take_restore_and_remove_their_own(cluster: Cluster, mnt: Path, take):
+    env = {"HOME": str(mnt), "SHOAL_CONFIG_DIR": str(cluster.root / "none")}
+
+    def run(uid, *arguments, code=0):
+        done = run_command(("snapshot", *arguments), env=env, uid=uid, cwd=str(mnt), timeout_s=60)
+        assert done.returncode == code, done.stderr
+        return done.stdout + done.stderr
+
+    def names(uid):
+        return [row["name"] for row in json.loads(run(uid, "list", "--json"))["snapshots"]]
+
+    mnt.chmod(0o777)
+    for uid in (1000, 1001):
+        run_as((mnt / str(uid)).mkdir, uid, uid)
+        run_as(partial((mnt / f"{uid}/f").write_text, "first"), uid, uid)
+        assert f"{uid}/.snapshots/before~{uid}, until " in run(uid, "create", str(uid), "before")
+    assert "is not yours" in run(1001, "create", "1000", "other", code=2)
+    assert "exists" in run(1000, "create", "1000", "before", code=2)
+    assert "no such snapshot" in run(1001, "remove", "before~1000", code=2)
+    (mnt / "1000/f").write_text("second")
+    run(1000, "restore", "1000/f", "before", "--replace")
+    assert (mnt / "1000/f").read_text() == "first"
+    (row,) = json.loads(run(1000, "list", "--json"))["snapshots"]
+    assert (row["directory"], row["charged_bytes"] >= 5) == (f"/{mnt.name}/1000", True)
+    assert "each user can have 4 snapshots" in run(1000, "list")
+
+    cluster.run("trash", "retention", "1h", "--state", cluster.state)
+    try:
+        run_as(partial(shutil.rmtree, mnt / "1000"), 1000, 1000)
+        assert not run_command(("trash", "restore", "1000"), env=env, uid=1000, cwd=str(mnt), timeout_s=60).returncode
+    finally:
+        cluster.run("trash", "retention", "0", "--yes", "--state", cluster.state)
+    assert os.listdir(mnt / "1000/.snapshots") == ["before~1000"]
+
+    cluster.run("snapshot", "create", mnt, "before")
+    assert "write before~1000 for yours, or before~" in run(1000, "diff", "1000", "before", code=1)
+    assert run(1000, "diff", "1000", "before~") == ""
+    run(1000, "remove", "before")
+    assert (names(1000), names(1001)) == ([], ["before~1001"])
+
+    assert "for operators" in run(1000, "limits", "--count", "9", code=2)
+    limits = partial(cluster.run, "snapshot", "limits", "--state", cluster.state, "--yes")
+    limits("--count", "0", "--life", "1s")
+    try:
+        assert "only operators" in run(1000, "create", "1000", "again", code=2)
+        wait_until(lambda: os.listdir(mnt / "1001/.snapshots") == ["before"], "the snapshot has expired")
+    finally:
+        limits("--count", "4", "--life", "7d")

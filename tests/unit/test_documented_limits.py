@@ -95,6 +95,9 @@ STATED = {
     "guide/snapshots.md": [
         f"A name has up to {history.SNAPSHOT_NAME_BYTES_MAX} letters",
         f"can have {history.SNAPSHOTS_MAX:,} snapshots and {history.SCHEDULES_MAX:,} schedules",
+        f"You can have {history.UserRules().count} snapshots",
+        f"each expires after {history.UserRules().life_s // 86_400} days",
+        f"All users together can have {history.USER_SNAPSHOTS_MAX:,}",
     ],
     "operations/access.md": [f"A name can have {grants.GRANTS_PER_NAME_MAX} grants"],
     "operations/cluster.md": [f"at most {MEMBERS_MAX} metadata nodes"],

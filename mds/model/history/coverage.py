@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from shoalfs.base.ids import InodeId
 from shoalfs.base.snapshot_numbers import VIEWS_MAX, WAY_OF_ALL
-from shoalfs.mds.messages import NOT_CUT_OFF, Inode, Snapshot, SnapshotState
+from shoalfs.mds.messages import NOT_CUT_OFF, Inode, Snapshot, SnapshotState, UserRules
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model.history import kept_rows
 from shoalfs.mds.store import keys, records
@@ -57,12 +57,20 @@ def all_snapshots(txn: ReadTxn, after: int = 0) -> Iterator[Snapshot]:
         yield records.SNAPSHOT.decode(key, value)
 
 
+def load_state(txn: ReadTxn) -> records.HistoryRow:
+    return records.HISTORY.load(txn, keys.HISTORY) or records.HistoryRow()
+
+
+def user_rules(txn: ReadTxn) -> UserRules:
+    return load_state(txn).user_rules or UserRules()
+
+
 class History:
     """One set of snapshots, and which rows each of them needs.
 
     Another set needs another History. ``living``: pending or ready, the oldest first. ``shown``: those that are ready,
-    by view. ``of_mirrors`` is a mask. Methods take any transaction in which these snapshots exist, and raise
-    DamagedRecord.
+    by view. ``of_mirrors`` and ``of_users`` are masks. Methods take any transaction in which these snapshots exist, and
+    raise DamagedRecord.
     """
 
     def __init__(self, snapshots: Iterable[Snapshot]) -> None:
@@ -73,9 +81,10 @@ class History:
         self._next_inos = [one.next_ino for one in self.living]
         self._roots: dict[InodeId, int] = defaultdict(int)
         self._caches: dict[InodeId, int] = defaultdict(int)
-        self.of_mirrors = self.name_index = 0
+        self.of_mirrors = self.of_users = self.name_index = 0
         for at, one in enumerate(self.living):
             self._roots[one.root] |= 1 << at
+            self.of_users |= (one.owner is not None) << at
             if one.mirror:
                 self.of_mirrors |= 1 << at
                 self.name_index = one.name_index

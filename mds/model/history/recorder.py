@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from shoalfs.base.ids import InodeId
 from shoalfs.mds.messages import Inode
-from shoalfs.mds.model.history import kept_rows, tracking
+from shoalfs.mds.model.history import charges, kept_rows, tracking
 from shoalfs.mds.model.history.coverage import NO_HISTORY, History, all_snapshots, gains_place
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn, Txn
@@ -32,12 +32,17 @@ class Recorder:
         history = self.history
         if history.name_index:
             tracking.keep_index(txn, history.name_index, key, new, encode)
-        if keys.first_field(key) >= history.next_ino or self._labels.get(key, 0) >= history.living[-1].generation:
+        if keys.first_field(key) >= history.next_ino:
+            return
+        is_kept = self._labels.get(key, 0) >= history.living[-1].generation
+        if is_kept and not (history.of_users and key[0] == _INODE):
             return
         if key[0] == _INODE:
             after = new if encode is not None or new is None else records.INODE.decode(key, new)
             before = records.INODE.load(txn, key)
-            if is_only_read(before, after):
+            if history.of_users and before is not None and before.nlink and not (after and after.nlink):
+                charges.removed(txn, history, before)
+            if is_kept or is_only_read(before, after):
                 return
             needing = _needing_inode(history, txn, key, before, after)
         else:
@@ -45,8 +50,12 @@ class Recorder:
         if (label := history.newest(needing)) > self._labels.get(key, 0):
             newer = next(kept_rows.of_key(txn, key, label), None)
             if newer is None:
-                if mirrors := needing & history.of_mirrors:
-                    tracking.mark(txn, history, key, mirrors & ~history.through(kept_rows.last_label(txn, key)))
+                if needing & (history.of_mirrors | history.of_users):
+                    unchanged = needing & ~history.through(kept_rows.last_label(txn, key))
+                    if mirrors := unchanged & history.of_mirrors:
+                        tracking.mark(txn, history, key, mirrors)
+                    if users := unchanged & history.of_users:
+                        charges.replaced(txn, history, key, users)
                 kept_rows.add(txn, key, label, txn.get(key))
             if len(self._labels) >= _KNOWN_MAX:
                 self._labels.clear()

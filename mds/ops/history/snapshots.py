@@ -18,8 +18,9 @@ from shoalfs.base.method import Nothing
 from shoalfs.mds import messages as m
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model import scratch, usage
-from shoalfs.mds.model.history import recorder, tracking
-from shoalfs.mds.model.history.coverage import is_enclosed
+from shoalfs.mds.model.history import charges, recorder, tracking
+from shoalfs.mds.model.history.coverage import is_enclosed, load_state
+from shoalfs.mds.ops.history.users import check_user
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import ReadTxn, Txn
@@ -34,15 +35,17 @@ _TURNS: Final = numbers.VIEWS_MAX - m.SNAPSHOTS_MAX
 def create_snapshot(txn: Txn, context: Context, request: m.CreateSnapshot) -> m.Snapshot:
     """Create a pending snapshot.
 
-    Raises EINVAL, EEXIST, ESTALE, ENOTDIR, ENOSPC, EMLINK. A pending snapshot of the same request is given up.
+    Raises EINVAL, EEXIST, ESTALE, ENOTDIR, ENOSPC, EMLINK, and for a user as :func:`check_user`. A pending snapshot of
+    the same request is given up.
     """
     check_name(request.name, m.SNAPSHOT_NAME_BYTES_MAX)
     if len(request.token) > _TOKEN_BYTES_MAX or len(request.schedule) > m.SNAPSHOT_NAME_BYTES_MAX:
         raise BadMessage("the token or the schedule of a snapshot is too long")
+    name = request.name if request.owner is None else m.user_name(request.name, request.owner)
     history = recorder.recorder_of(txn).history
     living = history.living
     # Read again, because ``kept_bytes`` in a History depends on when this node has built it.
-    same = next((_load(txn, one.generation) for one in living if one.name == request.name), None)
+    same = next((_load(txn, one.generation) for one in living if one.name == name), None)
     if same is not None and same.state is m.SnapshotState.READY and request.token and same.token == request.token:
         return same
     if same is not None and (same.state is m.SnapshotState.READY or same.token != request.token):
@@ -50,22 +53,26 @@ def create_snapshot(txn: Txn, context: Context, request: m.CreateSnapshot) -> m.
     caches = _check_for_mirror(txn, request, living) if request.mirror else ()
     check_root(txn, request.root, may_be_scratch=bool(request.mirror))
     context.check_growth()
-    if len(living) >= m.SNAPSHOTS_MAX:
+    if request.owner is not None:
+        check_user(txn, request, context.now_ns)
+    elif len(living) - history.of_users.bit_count() >= m.SNAPSHOTS_MAX:
         raise PosixError(errno.EMLINK, f"the cluster has {m.SNAPSHOTS_MAX} snapshots: remove some")
     next_ino = inodes.load_counters(txn).next_ino
     if next_ino > numbers.INOS_MAX:
         raise PosixError(errno.EOVERFLOW, "inode numbers above 2^40 cannot be in a snapshot: copy to a new cluster")
-    state = _load_state(txn)
+    state = load_state(txn)
     view = _free_view(request, state, {one.view for one in living})
     if same is not None:
         _store(txn, replace(same, state=m.SnapshotState.REMOVED))
     turn = state.view if request.is_for_backup else view
-    records.HISTORY.store(txn, keys.HISTORY, replace(_load_state(txn), generation=state.generation + 1, view=turn))
+    records.HISTORY.store(txn, keys.HISTORY, replace(load_state(txn), generation=state.generation + 1, view=turn))
     made = m.Snapshot(
-        state.generation + 1, request.name, request.root, m.recorded_path(request.path), view, next_ino,
+        state.generation + 1, name, request.root, m.recorded_path(request.path), view, next_ino,
         context.now_ns, schedule=request.schedule, token=request.token, is_for_backup=request.is_for_backup,
         is_enclosed=is_enclosed(txn, request.root), mirror=request.mirror, caches=caches,
         name_index=(history.name_index or state.generation + 1) if request.mirror else 0,
+        owner=request.owner, grant_root=request.grant_root,
+        charges=() if request.owner is None else charges.first(txn, request.owner, request.root),
     )  # fmt: skip
     return _store(txn, made)
 
@@ -147,16 +154,12 @@ def _free_view(request: m.CreateSnapshot, state: records.HistoryRow, used: set[i
     return next(view for view in chain(range(start, end), range(first, start)) if view not in used)
 
 
-def _load_state(txn: ReadTxn) -> records.HistoryRow:
-    return records.HISTORY.load(txn, keys.HISTORY) or records.HistoryRow()
-
-
 def _load(txn: ReadTxn, generation: int) -> m.Snapshot | None:
     return records.SNAPSHOT.load(txn, keys.snapshot(generation)) if 0 < generation <= keys.U64_MAX else None
 
 
 def _store(txn: Txn, snapshot: m.Snapshot) -> m.Snapshot:
-    state = _load_state(txn)
+    state = load_state(txn)
     records.HISTORY.store(txn, keys.HISTORY, replace(state, changes=state.changes + 1))
     records.SNAPSHOT.store(txn, keys.snapshot(snapshot.generation), snapshot)
     recorder.follow(txn)

@@ -40,6 +40,7 @@ TRASH_PATHS: Final = Feature("trash-paths", 17)
 PREALLOCATION: Final = Feature("preallocation", 17)
 KEPT_SET_ID: Final = Feature("kept-set-id", 17)
 MIRRORS: Final = Feature("mirrors", 17)
+USER_SNAPSHOTS: Final = Feature("user-snapshots", 17)
 FEATURES: Final[tuple[Feature, ...]] = (
     NODE_USAGE,
     REMOVALS,
@@ -55,6 +56,7 @@ FEATURES: Final[tuple[Feature, ...]] = (
     PREALLOCATION,
     KEPT_SET_ID,
     MIRRORS,
+    USER_SNAPSHOTS,
 )
 
 NEWEST_VERSION: Final = max((feature.version for feature in FEATURES), default=OLDEST_VERSION)

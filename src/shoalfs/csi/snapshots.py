@@ -39,7 +39,9 @@ async def find(snapshots: SnapshotClient, snapshot_id: str) -> Snapshot | None:
 
 
 async def _listed(snapshots: SnapshotClient) -> list[Snapshot]:
-    return [one for one in (await snapshots.all()).snapshots if not (one.is_for_backup or one.mirror)]
+    return [
+        one for one in (await snapshots.all()).snapshots if one.owner is None and not (one.is_for_backup or one.mirror)
+    ]
 
 
 class Snapshots:

@@ -80,14 +80,20 @@ class MirrorWorld(World):
             copy = copy_of(txn, root, lambda inode: scratch.cache_bytes(txn, inode.ino))
         self.copies[self.do(m.ConfirmSnapshot(made.generation), session=0)] = copy
 
+    def take_for_user(self):
+        """All nodes must charge it with the same."""
+        self.do(m.SetQuota(m.Account(m.AccountKind.DIRECTORY, self.directory()), m.Limits(1 << 30)), session=0)
+        made = self.do(m.CreateSnapshot(f"s{next(self._names)}", self.directory(), b"/", owner=0), session=0)
+        self.copies[self.do(m.ConfirmSnapshot(made.generation), session=0)] = self.read(copy_of, made.root)
+
     def remove(self):
         if not self._is_comparing:
             super().remove()
 
     def step(self):
-        works = (self.operate, self.move, self.make_cache, self.take_for_mirror, self.remove)
+        works = (self.operate, self.move, self.make_cache, self.take_for_mirror, self.take_for_user, self.remove)
         with suppress(PosixError):
-            self.random.choices(works, (100, 6, 1, 5, 4))[0]()
+            self.random.choices(works, (100, 6, 1, 5, 1, 5))[0]()
 
     def compare_two(self):
         if not (mirrored := [one for one in self.copies if one.mirror]):

@@ -16,7 +16,7 @@ from shoalfs.client.client import AsyncClient, rooted
 from shoalfs.client.errors import try_each
 from shoalfs.client.mounted.client import MountClient
 from shoalfs.client.status import FileStatus
-from shoalfs.mds.messages.history import recorded_path
+from shoalfs.mds.messages.history import recorded_path, user_name
 
 _LIST: Final = os.fsdecode(numbers.SNAPSHOTS_NAME)
 _ALL: Final = f"/{_LIST}/{os.fsdecode(numbers.ALL_NAME)}"
@@ -124,12 +124,23 @@ async def versions(client: AsyncClient, path: str) -> list[Version]:
     return sorted(found.values(), key=lambda one: one.taken_ns)
 
 
+async def _full_name(client: AsyncClient, path: str, name: str) -> str:
+    """Users may leave out the end of their own snapshots' names. ``NAME~`` is always an operator's. Raises EINVAL."""
+    own = user_name(name, client.user.uid)
+    if "~" in name or not (f"/{_LIST}/{own}/" in f"{path}/" or await _ways(client, path, own)):
+        return name.removesuffix("~")
+    if await _ways(client, path, name):
+        raise OSError(errno.EINVAL, f"two snapshots have this name: write {own} for yours, or {name}~", path)
+    return own
+
+
 async def version_in(client: AsyncClient, path: str, snapshot: str) -> Version:
     """Return what a path was in the named snapshot.
 
     ``path`` may also be one in that snapshot, as :func:`versions` gives it. Raises OSError.
     """
     numbers.check_name(snapshot)
+    snapshot = await _full_name(client, path, snapshot)
     if any(f"/{listing}/{snapshot}/" in f"{path}/" for listing in (_LIST, _ALL[1:])):
         status = await client.stat(path, follow_symlinks=False)
         if numbers.is_shown(status.ino):

@@ -43,5 +43,5 @@ def ask[T](reach: Reach, what: str, work: Callable[[SnapshotClient], Awaitable[T
         if str(error).startswith(what) or not usable_mounts.is_not_admitted(error):
             raise
         reason = "" if isinstance(error, ForOperators) else f" ({str(error).removeprefix('this is for operators: ')})"
-        remedy = "ask one; users have `versions`, `diff` and `restore`"
+        remedy = "ask one; users have `create`, `list`, `remove`, `versions`, `diff` and `restore`, in a mount"
         raise UserError(f"{what}: this is for operators: {remedy}{reason}") from error

@@ -1,0 +1,44 @@
+"""Who may take snapshots without being an operator, and SET_USER_SNAPSHOTS, which says how many and for how long."""
+
+import errno
+
+from msgspec.structs import replace
+
+from shoalfs.base.errors import PosixError
+from shoalfs.base.method import Nothing
+from shoalfs.mds import messages as m
+from shoalfs.mds.model import inode as inodes
+from shoalfs.mds.model.history import charges
+from shoalfs.mds.model.history.coverage import all_snapshots, load_state, user_rules
+from shoalfs.mds.store import keys, records
+from shoalfs.mds.store.context import Context
+from shoalfs.mds.store.txn import ReadTxn, Txn
+
+
+def set_user_snapshots(txn: Txn, context: Context, request: m.UserRules) -> Nothing:
+    """A shorter life holds for the snapshots that exist, too; a lower count does not. Raises EINVAL."""
+    if not 0 <= request.count <= m.OWN_SNAPSHOTS_MAX or not 0 < request.life_s <= m.USER_LIFE_S_MAX:
+        raise PosixError(errno.EINVAL, f"a user has at most {m.OWN_SNAPSHOTS_MAX} snapshots, for at most a year")
+    records.HISTORY.store(txn, keys.HISTORY, replace(load_state(txn), user_rules=request))
+    return Nothing()
+
+
+def check_user(txn: ReadTxn, request: m.CreateSnapshot, now_ns: int) -> None:
+    """Raise EPERM, EMLINK, EBUSY or EDQUOT unless the request's owner may have this snapshot."""
+    assert request.owner is not None
+    rules, root = user_rules(txn), inodes.load(txn, request.root)
+    if not rules.count:
+        raise PosixError(errno.EPERM, "only operators take snapshots in this cluster: ask one")
+    if not inodes.is_id(request.owner) or request.owner not in (0, root.uid):
+        raise PosixError(errno.EPERM, "the directory is not yours: ask its owner, or an operator")
+    name = m.user_name(request.name, request.owner)
+    stored = [one for one in all_snapshots(txn) if one.owner is not None]
+    # One of the same name is pending, and is replaced by this repetition of its request.
+    living = [one for one in stored if one.state is not m.SnapshotState.REMOVED and one.name != name]
+    if sum(one.owner == request.owner for one in living) >= rules.count:
+        raise PosixError(errno.EMLINK, f"a user can have {rules.count} snapshots: remove one (`shoal snapshot list`)")
+    if len(living) >= m.USER_SNAPSHOTS_MAX:
+        raise PosixError(errno.EMLINK, f"all users together have {m.USER_SNAPSHOTS_MAX} snapshots: tell an operator")
+    if sum(one.owner == request.owner for one in stored) >= 2 * rules.count:  # or a loop would outrun the sweep
+        raise PosixError(errno.EBUSY, "the space of your removed snapshots is not freed yet: try again in a minute")
+    charges.check_room(txn, living, request.owner, root, now_ns)
