@@ -171,7 +171,11 @@ def test_random_calls_give_the_results_of_a_local_directory(cluster, patient, mn
 
 @pytest.fixture(scope="module")
 def extensions(tmp_path_factory):
-    return tmp_path_factory.mktemp("extensions")
+    """The workers of a run share what they compile."""
+    own = tmp_path_factory.getbasetemp()
+    place = (own.parent if "PYTEST_XDIST_WORKER" in os.environ else own) / "extensions"
+    place.mkdir(exist_ok=True)
+    return place
 
 
 @pytest.mark.parametrize(("route", "seed"), seeds_on_routes(SEEDS, range(8)))

@@ -3,6 +3,7 @@
 The constants are replaced in the copy's source. So the product has no switch for this, and all that is derived from a
 constant follows it, in every process."""
 
+import fcntl
 import random
 import re
 import runpy
@@ -149,8 +150,10 @@ def install(directory: Path, seed: int, extensions: Path, version: int, groups: 
         chosen += _shrink(package, GROUPS[name][1], definition, seed, share=1)
     chosen += _shrink(package, C_LIMITS, r"^(#define {} )(.*)", group := seed // SEEDS_PER_EXTENSION)
     _replace(package / "mds/model/store_format.py", r"(Format\(cluster_id, FORMAT_VERSION, )NEWEST_VERSION", version)
-    if not (compiled := extensions / str(group)).exists():
-        compiled.mkdir()
-        runpy.run_path(str(package / "transport/native/compile.py"))["MOUNT"].compile(compiled, ("-O0", "-fno-lto"))
+    (compiled := extensions / str(group)).mkdir(exist_ok=True)
+    with open(extensions / f"{group}.lock", "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not any(compiled.iterdir()):
+            runpy.run_path(str(package / "transport/native/compile.py"))["MOUNT"].compile(compiled, ("-O0", "-fno-lto"))
     shutil.copy(*compiled.iterdir(), package / "fs/native")
     return chosen
