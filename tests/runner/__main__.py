@@ -14,7 +14,7 @@ from pathlib import Path
 from tests.harness import kept_logs
 from tests.runner.passed import Passed
 from tests.runner.results import FAILED, LEFT_OUT, OK, STOPPED, Result, summary
-from tests.runner.steps import RDMA, RELEASE, Step, chosen, steps_of
+from tests.runner.steps import ONLY_IN_RELEASE, RELEASE, Step, chosen, steps_of
 
 LOGS = kept_logs.RUN
 LAST_LOGS = Path(".shoal/check")  # a link
@@ -173,7 +173,7 @@ def main(arguments: list[str]) -> int:
     try:
         steps = chosen([word for word in arguments if word != "--keep-going"])
     except KeyError as error:
-        known = " ".join(step.name for step in (*steps_of("all"), RDMA))
+        known = " ".join(step.name for step in (*steps_of("all"), *ONLY_IN_RELEASE))
         print(f"check: unknown step: {error.args[0]}: give all, rest, release, or some of: {known}", file=sys.stderr)
         return 2
     results = []

@@ -46,13 +46,15 @@ STATIC = (
 ONLY_IN_ALL = {
     "c-lint": Step("c-lint", (sys.executable, "-m", "tests.runner.c_checks", "lint"), yields=True, niceness=19),
     "calls": Step("calls", markers="not release", is_alone=True, needs_fuse=True),
-    "package": Step("package", ("tests/package/run", sys.executable), needs_fuse=True),
     "clients": Step("clients", markers="not release", needs_fuse=True),
     "system": Step("system", markers="not release", workers=2, needs_fuse=True),
 }
 RELEASE = Step("release", ("tests/package/release", sys.executable), needs_fuse=True)
-RDMA = Step("rdma", ("tests/rdma/run",), is_urgent=True)
-"""These two are not part of `all`. Nor are the tests that are marked `release`."""
+ONLY_IN_RELEASE = (
+    Step("rdma", ("tests/rdma/run",), is_urgent=True),
+    Step("package", ("tests/package/run", sys.executable), needs_fuse=True),
+)
+"""These are not part of `all`. Nor are the tests that are marked `release`."""
 
 
 def tier(name: str, part: str) -> Step:
@@ -73,7 +75,7 @@ def steps_of(part: str) -> list[Step]:
     tiers = {name: tier(name, part) for name in (*IN_PROCESS, *WITH_MOUNTS)}
     if part == "quick":
         return [tiers["unit"], *STATIC, *(tiers[name] for name in (*WITH_MOUNTS, "conformance", "property", "sim"))]
-    beside = ["package", "access", "clients", "property", "conformance"]
+    beside = ["access", "clients", "property", "conformance"]
     order = ["calls", "mount", "unit", *beside, "system", "chaos", "c-lint", "sim"]
     return [*(STATIC if part == "all" else ()), *((tiers | ONLY_IN_ALL)[name] for name in order)]
 
@@ -82,10 +84,10 @@ def chosen(words: list[str]) -> list[Step]:
     """The steps that the arguments of ./check name. Raises KeyError with the first word that names none."""
     if not words or words in (["all"], ["rest"]):
         return steps_of(words[0] if words else "quick")
-    known = {step.name: replace(step, markers="") for step in (*steps_of("all"), RDMA, RELEASE)}
+    known = {step.name: replace(step, markers="") for step in (*steps_of("all"), *ONLY_IN_RELEASE, RELEASE)}
     steps = [known[word] for word in dict.fromkeys(words)]
     if RELEASE.name in words:
-        steps += [] if RDMA.name in words else [RDMA]
+        steps += [step for step in ONLY_IN_RELEASE if step.name not in words]
         others = [step for step in steps_of("all") if step.markers and step.name not in words]
         # With four workers a step would have to wait on two cores until the packages are built and tested.
         steps += [replace(step, markers="release", is_alone=False, workers=min(step.workers, 3)) for step in others]

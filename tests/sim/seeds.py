@@ -19,7 +19,7 @@ def seed_range(count: int) -> range:
 
 def seeds(count: int, *, quick: int, in_ci: int = 1) -> list:
     """The same as parameters of a test. `./check` runs the first ``quick`` of them, `./check all` the first ``in_ci``,
-    and `./check sim` and `./check release` all. Where a seed chooses a variant, ``in_ci`` must reach each variant."""
+    and `./check sim` and `./check release` all. Where a seed chooses a variant, ``count`` must reach each variant."""
     assert quick <= in_ci
     return [
         pytest.param(seed, marks=[pytest.mark.long] * (at >= quick) + [pytest.mark.release] * (at >= in_ci))

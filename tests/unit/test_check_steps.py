@@ -44,6 +44,10 @@ def test_script_runs_its_folder(folder):
     assert f"tests/{folder}" in " ".join(lines).replace(")", " ").split()
 
 
+def test_release_check_installs_the_wheel():
+    assert "tests/package/run" in [step.command[0] for step in chosen(["release"]) if step.command]
+
+
 @pytest.mark.parametrize(
     ("patterns", "in_ci"), [('"a*"', ["a1", "a2"]), ('"a1", "b"', ["a1", "b"]), ('"a1", "c"', None), ('"gone"', None)]
 )

@@ -13,7 +13,7 @@ from sim.seeds import seeds
 PLANTED_SEEDS = 300
 
 
-@pytest.mark.parametrize("seed", seeds(6, quick=0, in_ci=5))
+@pytest.mark.parametrize("seed", seeds(6, quick=0, in_ci=3))
 @pytest.mark.parametrize("race", RACES)
 def test_racing_calls_are_linearizable(race: str, seed: int):
     counts = simulate_race(race, seed, is_ordered=seed % 3 != 2).counts

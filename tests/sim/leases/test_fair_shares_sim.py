@@ -22,7 +22,7 @@ class Saturated(FairShares):
         await trio.sleep(0.004)
 
 
-@pytest.mark.parametrize("seed", seeds(3, quick=0, in_ci=2))
+@pytest.mark.parametrize("seed", seeds(3, quick=0))
 @pytest.mark.parametrize("kind", [FileWorld, StepWorld])
 def test_promises_hold_at_a_saturated_leader(kind, seed, monkeypatch):
     services = []

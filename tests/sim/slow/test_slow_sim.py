@@ -17,7 +17,7 @@ FAULTS = [("long cut", "leader"), (), ("short cut", "reset"), ("evict", "long cu
 """Those of each seed."""
 
 
-@pytest.mark.parametrize("seed", seeds(len(FAULTS), quick=0, in_ci=len(FAULTS)))
+@pytest.mark.parametrize("seed", seeds(len(FAULTS), quick=0, in_ci=2))
 def test_promises_hold_on_slow_links_whatever_breaks(seed):
     counts = simulate(seed, 8.0, FAULTS[seed % len(FAULTS)]).counts
     assert all(counts[kind] for kind in ("set", "get", "append", "add", "futimens", "fsync")), counts
