@@ -65,6 +65,7 @@ nav:
       - The web page: operations/ui.md
       - Monitoring: operations/monitoring.md
       - Backup and restore: operations/backup.md
+      - A second site: operations/second_site.md
       - Checking and repairing: operations/fsck.md
       - Troubleshooting: operations/troubleshooting.md
   - Reference:

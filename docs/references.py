@@ -40,6 +40,7 @@ from shoalfs.cli.commands import (
     gc,
     info,
     limit,
+    mirror,
     own_status,
     pool,
     raft,
@@ -94,6 +95,7 @@ from shoalfs.mds.messages.change_log import LogState, Phase
 from shoalfs.mds.messages.grants import GrantListing, GrantsChanged
 from shoalfs.mds.messages.jobs import JobListing, Limit
 from shoalfs.mds.messages.membership import GroupStatus
+from shoalfs.mds.messages.mirrors import MirrorListing
 from shoalfs.mds.messages.node_usage import NodeUsage
 from shoalfs.mds.messages.roster import Machine, Roster, Token
 from shoalfs.mds.messages.upgrades import Process, Versions
@@ -482,6 +484,7 @@ JSON: Final[Mapping[str, Callable[[], object]]] = {
     "shoal doctor": lambda: [doctor.as_json(Line(Mark.OK, "topic", "text", "next"))],
     "shoal changes": lambda: changes.as_json(Change("text", 1, "text", "text", "text", 1, 1, 1, 0, "text")),
     "shoal change-log status": lambda: changes.state_as_json(LogState(Phase.ON)),
+    "shoal mirror list": lambda: mirror.as_rows(_of(MirrorListing)),
     "shoal limit list": lambda: limit.as_rows(JobListing((), (Limit("text", 1, 1),), ())),
     "shoal session list": lambda: session.as_rows(_of(MdsStatus)),
     "shoal raft status": lambda: raft.describe({1: _of(GroupStatus)}),

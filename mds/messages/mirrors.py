@@ -53,6 +53,7 @@ class Mirror(Message, frozen=True):
     next_ns: int = 0  # its moment, once the source has taken it
     undone: str = ""  # a snapshot of the copy, which is being returned from that to ``whole``
     is_staged: bool = False  # all files of the pass, or of the return, are in the copy under hidden names
+    keeps_undone: bool = False  # the copy was the source, so what it loses by that return stays in a snapshot
 
     @property
     def is_read_only(self) -> bool:

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator
 
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import NO_SESSION, InodeId, SessionId
-from shoalfs.mds.messages import Inode
+from shoalfs.mds.messages import Inode, Snapshot
 from shoalfs.mds.messages.mirrors import Mirror, Mirrors, Role
 from shoalfs.mds.model import scratch, usage
 from shoalfs.mds.store import keys, records
@@ -23,6 +23,12 @@ def load(txn: ReadTxn) -> Mirrors | None:
 
 def records_of(txn: ReadTxn) -> tuple[Mirror, ...]:
     return (load(txn) or Mirrors()).items
+
+
+def needs(txn: ReadTxn, snapshot: Snapshot) -> bool:
+    """Whether a mirror could not go on, or back, without it."""
+    found = (one for one in records_of(txn) if (one.id, one.root) == (snapshot.mirror, snapshot.root))
+    return any(snapshot.name in one.snapshots for one in found)
 
 
 def way_up(txn: ReadTxn, directory: InodeId) -> list[InodeId]:

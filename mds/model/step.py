@@ -91,9 +91,10 @@ _beginning: Final = msgspec.msgpack.Decoder(_Beginning).decode
 
 
 def is_removal(command: m.Command) -> bool:
-    """Whether these are the unlinks of `client/removal.py`, which has no leases. A mount's unlinks carry a time."""
+    """Whether these steps take names away without leases, as `client/removal.py` and the passes of mirrors do. A
+    mount's steps carry a time."""
     try:
         first = _beginning(command.body).steps.step if command.op == m.Op.STEPS else None
     except msgspec.DecodeError, RecursionError:
         return False
-    return first is not None and first.op == m.Op.UNLINK and first.at_ns is None
+    return first is not None and first.op in (m.Op.UNLINK, m.Op.RMDIR, m.Op.RENAME) and first.at_ns is None

@@ -36,7 +36,7 @@ def set_mirror(txn: Txn, context: Context, request: SetMirror) -> Mirror:
         _check(txn, old, new := _dated(new, old, context.now_ns), others)
     records.MIRRORS.store(txn, keys.MIRRORS, mirrors.with_records(txn, others if request.forgets else (*others, new)))
     for snapshot in recorder_of(txn).history.living:
-        if snapshot.name.startswith(f"mirror-{new.id}-") and (request.forgets or snapshot.name not in new.snapshots):
+        if snapshot.mirror == new.id and (request.forgets or snapshot.name not in new.snapshots):
             remove_snapshot(txn, context, m.RemoveSnapshot(snapshot.generation))
     for mark in request.marks:
         if new.root in mirrors.way_up(txn, mark.ino):

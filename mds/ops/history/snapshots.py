@@ -17,7 +17,7 @@ from shoalfs.base.ids import InodeId
 from shoalfs.base.method import Nothing
 from shoalfs.mds import messages as m
 from shoalfs.mds.model import inode as inodes
-from shoalfs.mds.model import scratch, usage
+from shoalfs.mds.model import mirrors, scratch, usage
 from shoalfs.mds.model.history import charges, recorder, tracking
 from shoalfs.mds.model.history.coverage import is_enclosed, load_state
 from shoalfs.mds.ops.history.users import check_user
@@ -80,6 +80,8 @@ def create_snapshot(txn: Txn, context: Context, request: m.CreateSnapshot) -> m.
 def _check_for_mirror(txn: ReadTxn, request: m.CreateSnapshot, living: list[m.Snapshot]) -> tuple[InodeId, ...]:
     """Return the caches below the root. Raises EINVAL, EMLINK."""
     check_name(request.mirror, m.SNAPSHOT_NAME_BYTES_MAX)
+    if any(one.id == request.mirror and request.name not in one.snapshots for one in mirrors.records_of(txn)):
+        raise PosixError(errno.ESTALE, "another copier or a takeover has changed the mirror meanwhile")
     if sum(one.mirror == request.mirror for one in living) >= m.MIRROR_SNAPSHOTS_MAX:
         raise PosixError(errno.EMLINK, f"the mirror has {m.MIRROR_SNAPSHOTS_MAX} snapshots: remove some")
     above = usage.upwards(txn, request.root)
@@ -101,8 +103,10 @@ def confirm_snapshot(txn: Txn, context: Context, request: m.ConfirmSnapshot) -> 
 
 
 def remove_snapshot(txn: Txn, context: Context, request: m.RemoveSnapshot) -> Nothing:
-    """Mark a snapshot as removed. This may be repeated, and is never refused for lack of space."""
+    """Mark a snapshot as removed. This may be repeated, and is never refused for lack of space. Raises EBUSY."""
     snapshot = _load(txn, request.generation)
+    if snapshot is not None and snapshot.state is m.SnapshotState.READY and mirrors.needs(txn, snapshot):
+        raise PosixError(errno.EBUSY, f"a mirror needs snapshot {snapshot.name}: see `shoal mirror --help`")
     if snapshot is not None and snapshot.state is not m.SnapshotState.REMOVED:
         _store(txn, replace(snapshot, state=m.SnapshotState.REMOVED))
     return Nothing()

@@ -58,6 +58,7 @@ SECTIONS: Final = {
         "fsck": ("repair:app", "Check the filesystem, and repair it."),
         "scrub": ("scrub:app", "Verify the checksums of all stored data."),
         "backup": ("snapshots.backup:app", "Back up all files off site with restic, and restore."),
+        "mirror": ("mirror:app", "List mirrors at a second site, and take one over."),
         "dump": ("dump:dump", "Back up the metadata; `backup` has the files, too."),
         "load": ("mds:load_dump", "Load a dump into an empty data directory."),
     },

@@ -12,6 +12,7 @@ import typer
 from shoalfs.base import values
 from shoalfs.base.errors import UserError
 from shoalfs.base.units import duration, size
+from shoalfs.cli.commands.mirror import keep_current
 from shoalfs.cli.options import (
     ClusterOptions,
     CredentialsOption,
@@ -38,21 +39,23 @@ _VERBS: Final = {"copied": "copy", "updated": "update", "deleted": "delete"}
 _SOURCE_HELP: Final = (
     "A directory, shoal://PATH, s3://BUCKET/PREFIX, gs:// or az://; or tar archives, with - for the standard input."
 )
+_INCLUDE_HELP: Final = "Take only paths that match; may be repeated."
+_EXCLUDE_HELP: Final = "Leave paths that match alone; may be repeated."
+_DEREFERENCE_HELP: Final = "Copy what symlinks lead to, in place of the symlinks."
+_SHARE_HELP: Final = "Let users into TARGET although the directory SOURCE is closed to them."
 _LIST_HELP: Final = 'Take only these paths of SOURCE, one per line or ended by NUL; "-": standard input.'
 _PART_HELP: Final = "Copy only part K of N, such as 2/4, while other machines or processes copy the others."
 _CLUSTER_HELP: Final = "For shoal:// as SOURCE, another cluster: its name, a node's address, or a configuration file."
+_EVERY_HELP: Final = "Keep running: TARGET is a read-only mirror of SOURCE, with a pass this often, such as 1m."
+_MAX_LAG_HELP: Final = "With --every: the lag beyond which both sites warn; by default five periods, and at least 15m."
 
 
 def sync(
     cluster: ClusterOptions,
     sources: Annotated[list[str], typer.Argument(metavar="SOURCE...", help=_SOURCE_HELP)],
     target: Annotated[str, typer.Argument(metavar="TARGET", help="A directory, shoal://PATH, or a bucket.")],
-    include: Annotated[
-        list[str] | None, typer.Option(metavar="PATTERN", help="Take only paths that match; may be repeated.")
-    ] = None,
-    exclude: Annotated[
-        list[str] | None, typer.Option(metavar="PATTERN", help="Leave paths that match alone; may be repeated.")
-    ] = None,
+    include: Annotated[list[str] | None, typer.Option(metavar="PATTERN", help=_INCLUDE_HELP)] = None,
+    exclude: Annotated[list[str] | None, typer.Option(metavar="PATTERN", help=_EXCLUDE_HELP)] = None,
     delete: Annotated[bool, typer.Option("--delete", help="Remove from TARGET what SOURCE does not have.")] = False,
     update: Annotated[bool, typer.Option("--update", "-u", help="Keep files that are newer in TARGET.")] = False,
     files_from: Annotated[str | None, typer.Option(metavar="FILE", help=_LIST_HELP)] = None,
@@ -60,39 +63,37 @@ def sync(
     dry_run: Annotated[bool, typer.Option("--dry-run", help="List what would change, and change nothing.")] = False,
     verify: Annotated[bool, typer.Option("--verify", help="Compare contents too, and read each copy back.")] = False,
     owners: Annotated[bool, typer.Option("--owners", help="Keep owners, groups and set-id bits; needs root.")] = False,
-    dereference: Annotated[
-        bool, typer.Option("--dereference", "-L", help="Copy what symlinks lead to, in place of the symlinks.")
-    ] = False,
-    share: Annotated[
-        bool, typer.Option("--share", help="Let users into TARGET although the directory SOURCE is closed to them.")
-    ] = False,
+    dereference: Annotated[bool, typer.Option("--dereference", "-L", help=_DEREFERENCE_HELP)] = False,
+    share: Annotated[bool, typer.Option("--share", help=_SHARE_HELP)] = False,
     rate: Annotated[str, typer.Option(metavar="SIZE", help="Bytes per second, such as 200MiB; 0: no limit.")] = "0",
     jobs: Annotated[int, typer.Option(min=1, max=32, help="Large files, or batches of small ones, at a time.")] = 8,
     endpoint: EndpointOption = None,
     region: RegionOption = None,
     credentials_file: CredentialsOption = None,
     from_cluster: Annotated[str | None, typer.Option(metavar="CLUSTER", help=_CLUSTER_HELP)] = None,
+    every: Annotated[str | None, typer.Option(metavar="TIME", help=_EVERY_HELP)] = None,
+    max_lag: Annotated[str | None, typer.Option(metavar="TIME", help=_MAX_LAG_HELP)] = None,
     output: OutputOption = Format.TABLE,
 ) -> None:
     """Copy the files of SOURCE that TARGET lacks, or has in another version. Each file appears whole. After an
     interruption, run it again. Exit code 1 if any file has failed."""
     bytes_per_s = parsed("sync: --rate", rate, values.bytes_per_s)
     cluster = _chosen(cluster, [target, *(sources if from_cluster is None else ())])
-    to = from_ = places.Access(
-        cluster.mds, cluster.config, cluster.state, endpoint or "", region or "", credentials_file or ""
-    )
+    to = places.Access(cluster.mds, cluster.config, cluster.state, endpoint or "", region or "", credentials_file or "")
     if files_from == "-" and "-" in sources:
         raise UserError("sync: the standard input cannot have both the list and the archive: put the list in a file")
+    other = None if from_cluster is None else _access_to(from_cluster, sources[0])
+    if every is not None or max_lag is not None:
+        if not every or any((include, exclude, update, files_from, part, dry_run, verify, dereference, sources[1:])):
+            raise UserError("sync: a mirror has --every, one SOURCE, and at most --max-lag, --rate, --jobs, --share")
+        options = Options(bytes_per_s=bytes_per_s, jobs=jobs, opens=share)
+        keep_current(cluster, sources[0], other, target, every, max_lag, options)
     listed = None if files_from is None else read_paths_below(files_from, sources[0])
-    if from_cluster is not None:
-        if not sources[0].startswith("shoal://"):
-            raise UserError(f"sync: {sources[0]}: with --from-cluster, name the source as shoal://PATH")
-        from_ = places.Access(config=from_cluster) if os.path.isfile(from_cluster) else places.Access(from_cluster)
 
     async def run(options: Options, report: Report) -> None:
         if listed is not None and not listed:
             report.warn(f"--files-from {files_from} names no path, so nothing is copied")
-        async with places.opened(sources, from_, target, to, options, report) as trees:
+        async with places.opened(sources, other or to, target, to, options, report) as trees:
             await sync_trees(*trees, options, report)
 
     with umask.for_others():
@@ -103,6 +104,12 @@ def sync(
         own = None if part is None else parsed("sync: --part", part, Part.parse)
         options = replace(options, follows=dereference, opens=share, updates=update, part=own)
         _reporting(run, options, output)
+
+
+def _access_to(cluster: str, source: str) -> places.Access:
+    if not source.startswith("shoal://"):
+        raise UserError(f"sync: {source}: with --from-cluster, name the source as shoal://PATH")
+    return places.Access(config=cluster) if os.path.isfile(cluster) else places.Access(cluster)
 
 
 def _chosen(cluster: ClusterChoice, places: Sequence[str]) -> ClusterChoice:

@@ -10,7 +10,7 @@ import os
 import stat
 from collections.abc import Callable, Sequence
 from contextlib import aclosing
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 
@@ -20,14 +20,11 @@ from shoalfs.client.client import AsyncClient, rooted
 from shoalfs.client.errors import try_each
 from shoalfs.client.mounted.client import MountClient, local_path
 from shoalfs.client.transfer.cluster import ClusterTree
-from shoalfs.client.transfer.entries import Entry, Filesystem, is_copied
+from shoalfs.client.transfer.entries import Entry, Filesystem, is_copied, is_of_file
 from shoalfs.client.transfer.ledger import Ledger
 from shoalfs.client.transfer.local import LocalTree
 from shoalfs.host.mount_attributes import CONTENT, INODE, Described
 from shoalfs.mds.messages import Inode
-
-# Like quotas, these are settings of the cluster's services or of a machine, and no part of the files.
-_SETTINGS: Final = (b"trusted.shoal", b"trusted.csi.", b"trusted.s3.", b"trusted.tier.", b"security.selinux")
 
 
 class Change(enum.Enum):
@@ -70,7 +67,7 @@ async def side_of(client: AsyncClient, path: str) -> Side:
         tree = LocalTree(local_path(client, above))
     else:
         tree = ClusterTree(rooted(client, (await client.stat(f"{above}/")).ino), "/")
-    tree.exact = is_copied if client.user.uid else lambda name: not name.startswith(_SETTINGS)
+    tree.exact = is_copied if client.user.uid else is_of_file
     return Side(tree, os.fsencode(name))
 
 

@@ -7,16 +7,17 @@ then linked. To replace a file, the new one has a temporary name for a moment, w
 import errno
 import os
 import stat
-from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Callable, Sequence
 from contextlib import aclosing, asynccontextmanager, suppress
 from functools import partial
+from itertools import batched, chain
 from typing import NamedTuple
 
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.errors import PosixError, ShoalError
 from shoalfs.base.ids import InodeId
 from shoalfs.client.client import AsyncClient, rooted
-from shoalfs.client.errors import os_errors, try_each
+from shoalfs.client.errors import do_each, os_errors, try_each
 from shoalfs.client.file import AsyncFile
 from shoalfs.client.metering import metered
 from shoalfs.client.transfer.entries import (
@@ -39,6 +40,9 @@ from shoalfs.client.transfer.rights import attribute_changes
 from shoalfs.mds import messages as m
 from shoalfs.mds.client import permission
 from shoalfs.mds.client.tree_walk import Page, TreeWalk
+
+Read = Callable[[int, int], AsyncGenerator[Buffer]]
+"""Gives the bytes of a file from a first to an end."""
 
 
 class _Listing(NamedTuple):
@@ -160,11 +164,23 @@ class ClusterTree(Filesystem):
         for name in filter(self.exact or is_copied, await self._vfs.xattrs.list(self._who, ino)):
             entry.xattrs[name] = await self._vfs.xattrs.get(self._who, ino, name)
 
+    async def entries_of(self, found: Sequence[tuple[bytes, m.Inode]]) -> list[Entry]:
+        """The entries for these paths, whose inodes the caller has already."""
+        entries = [Entry(path, 0) for path, _ in found]
+        for entry, (_, inode) in zip(entries, found, strict=True):
+            self._take_inode(entry, inode)
+        more = [
+            entry for entry, (_, inode) in zip(entries, found, strict=True) if inode.is_symlink or inode.xattr_bytes
+        ]
+        await do_each(lambda entry: self._describe(entry, InodeId(entry.ino)), more, PAGE_ENTRIES)
+        return entries
+
     def _take_inode(self, entry: Entry, inode: m.Inode) -> None:
         entry.mode, entry.mtime_ns, entry.owner = inode.mode, inode.mtime_ns, (inode.uid, inode.gid)
         entry.xattrs, entry.changed_ns = inode.access_lists, inode.ctime_ns
         entry.group, entry.ino, entry.names, entry.device = inode.gid, inode.ino, inode.nlink, inode.rdev
         entry.atime_ns = inode.atime_ns if self.exact is None else None
+        entry.is_sealed = inode.is_sealed
         if inode.is_file:
             entry.size_bytes, entry.identity = inode.size_bytes, b"%d" % inode.ino if inode.nlink > 1 else b""
 
@@ -181,13 +197,13 @@ class ClusterTree(Filesystem):
             else:
                 entry.data = data
 
-    async def read(self, entry: Entry) -> AsyncGenerator[Buffer]:
+    async def read(self, entry: Entry, start: int = 0, end: int | None = None) -> AsyncGenerator[Buffer]:
         if self._follows:
             file = await self._client.open(self._top + b"/" + entry.path)
         else:
             file = await (await self._below(entry)).open(entry.name, os.O_NOFOLLOW)
         async with file:
-            async with aclosing(file.stream(0, entry.size_bytes)) as pieces:
+            async with aclosing(file.stream(start, entry.size_bytes if end is None else end)) as pieces:
                 async for piece in pieces:
                     yield piece
             now = await file.status()
@@ -253,14 +269,30 @@ class ClusterTree(Filesystem):
 
     async def put_large(self, entry: Entry, pieces: AsyncIterable[Buffer]) -> None:
         async with self._new_file(entry) as file:
-            offset = end = 0
-            async for piece in pieces:
-                if not is_hole(piece):
-                    await file.write_at(offset, piece)
-                    end = offset + len(piece)
-                offset += len(piece)
-            if end < offset:
-                await file.truncate(offset)
+            written_end, end = await _write(file, 0, pieces)
+            if written_end < end:
+                await file.truncate(end)
+
+    async def put_patched(
+        self, entry: Entry, base: ClusterTree | None, path: bytes, ranges: Sequence[tuple[int, int]], read: Read
+    ) -> None:
+        """Store a file whose bytes outside of ``ranges`` are those of ``path`` in ``base``, a tree of this client."""
+        ends = [0, *chain.from_iterable(ranges), entry.size_bytes]
+        async with self._new_file(entry) as file:
+            if base is not None:
+                async with await (await base._below(Entry(path, 0))).open(os.path.basename(path), os.O_NOFOLLOW) as old:
+                    with os_errors():
+                        data_bytes = _data_bytes(await self._vfs.attributes.getattr(old.ino))
+                    for first, end in batched(ends, 2, strict=True):
+                        await file.copy_range(old, first, first, min(end, data_bytes) - first)
+            for offset, end in ranges:
+                async with aclosing(read(offset, end)) as pieces:
+                    await _write(file, offset, pieces)
+            if (await file.status()).size_bytes < entry.size_bytes:
+                await file.truncate(entry.size_bytes)
+            if entry.is_sealed:
+                await file.sync()
+                await file.set_xattr(m.SEAL_XATTR.decode(), b"")
 
     async def put_clone(self, source: Source, path: bytes, entry: Entry) -> None:
         assert isinstance(source, ClusterTree)
@@ -273,8 +305,7 @@ class ClusterTree(Filesystem):
             with os_errors():
                 now = await self._vfs.attributes.getattr(old.ino)
             entry.refresh(now.mode, now.size_bytes, now.mtime_ns)
-            # A hole after inline bytes would be copied as zeros.
-            data_bytes = now.used_bytes if now.storage is m.Storage.INLINE else now.size_bytes
+            data_bytes = _data_bytes(now)
             if await file.copy_range(old, 0, 0, data_bytes) == data_bytes < now.size_bytes:
                 await file.truncate(now.size_bytes)
 
@@ -359,6 +390,22 @@ class ClusterTree(Filesystem):
         with suppress(FileNotFoundError), os_errors():
             parent = (await self._find(entry.parent)).ino
             await (self._vfs.rmdir if entry.is_dir else self._vfs.unlink)(self._who, parent, entry.name)
+
+
+def _data_bytes(file: m.Inode) -> int:
+    """How much of a file is cloned: a hole after inline bytes would be copied as zeros."""
+    return file.used_bytes if file.storage is m.Storage.INLINE else file.size_bytes
+
+
+async def _write(file: AsyncFile, offset: int, pieces: AsyncIterable[Buffer]) -> tuple[int, int]:
+    """Write all pieces but holes. Returns the end of the last that was written, and that of all."""
+    end = 0
+    async for piece in pieces:
+        if not is_hole(piece):
+            await file.write_at(offset, piece)
+            end = offset + len(piece)
+        offset += len(piece)
+    return end, offset
 
 
 def _is_plain(entry: Entry, directory: m.Inode) -> bool:

@@ -12,6 +12,7 @@ from xxhash import xxh3_128
 
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.limits import CHANGES_TOGETHER_MAX, INLINE_BYTES_DEFAULT, MIB
+from shoalfs.client.transfer.cluster import ClusterTree
 from shoalfs.client.transfer.comparison import (
     has_attributes,
     has_changed_since,
@@ -297,6 +298,23 @@ class Copier:
                 await self._target.put_large(entry, paced)
             if self._options.verifies:
                 await self._verify(entry, digest.digest())
+
+    async def patch(
+        self, entry: Entry, base: ClusterTree | None, path: bytes, ranges: Sequence[tuple[int, int]]
+    ) -> None:
+        """Copy a file between clusters, of which only ``ranges`` are sent: see :meth:`ClusterTree.put_patched`."""
+        source, target = self._source, self._target
+        assert isinstance(source, ClusterTree)
+        assert isinstance(target, ClusterTree)
+
+        async def read(first: int, end: int) -> AsyncGenerator[Buffer]:
+            async with aclosing(source.read(entry, first, end)) as pieces:
+                async for piece in pieces:
+                    await self._pace(len(piece))
+                    self._report.on_bytes(len(piece))
+                    yield piece
+
+        await target.put_patched(entry, base, path, ranges, read)
 
     async def _verify(self, entry: Entry, digest: bytes) -> None:
         """A wrong copy is removed, because the next run would take it for a good one."""

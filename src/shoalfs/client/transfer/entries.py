@@ -35,6 +35,8 @@ SKIPS: Final = (NEWER, NO_DATA, APPEARED)
 
 _TEMPORARY_PREFIX: Final = b".shoal-sync-"
 _TEMPORARY: Final = re.compile(re.escape(_TEMPORARY_PREFIX) + rb"[0-9a-f]{16}")
+# Like quotas, these are settings of the cluster's services or of a machine, and no part of the files.
+_SETTINGS: Final = (b"trusted.shoal", b"trusted.csi.", b"trusted.s3.", b"trusted.tier.", b"security.selinux")
 _ZEROS: Final = bytes(PIECE_BYTES)
 
 Wanted = Callable[[bytes], bool]
@@ -70,6 +72,7 @@ class Entry(msgspec.Struct, array_like=True, gc=False):
     atime_ns: int | None = None  # None: a copy gets the present time
     spares_newer: bool = False  # a filesystem leaves a file with a later mtime at this path alone
     replaces: str = ""  # why the user should know that its copy takes the place of another file
+    is_sealed: bool = False  # of a cluster; only a mirror keeps that
 
     @property
     def is_dir(self) -> bool:
@@ -268,6 +271,11 @@ def ancestors(path: bytes) -> Iterator[bytes]:
 def is_copied(attribute: bytes) -> bool:
     """Other namespaces hold privileges, or belong to one filesystem."""
     return attribute.startswith(b"user.") or attribute in ACL_NAMES
+
+
+def is_of_file(attribute: bytes) -> bool:
+    """Whether an exact copy by root has it."""
+    return not attribute.startswith(_SETTINGS)
 
 
 def is_hole(piece: Buffer) -> bool:

@@ -106,6 +106,11 @@ class Ledger:
         row = self._run("SELECT value FROM notes WHERE key = ?", (key,)).fetchone()
         return None if row is None else bytes(row[0])
 
+    def noted_in_order(self, prefix: bytes) -> Iterator[bytes]:
+        """The values of all notes with this prefix, by their keys. No note may be added meanwhile."""
+        rows = self._run("SELECT value FROM notes WHERE key > ? AND key < ? ORDER BY key", (prefix, prefix + b"\xff"))
+        return (row[0] for row in rows)
+
     def enqueue(self, batch: Sequence[Pair]) -> None:
         self._run("INSERT INTO queue (batch) VALUES (?)", (msgspec.msgpack.encode(batch),))
 

@@ -140,7 +140,12 @@ async def _above(place: Place) -> list[Permissions]:
     """The permissions of the directories above one that exists; none if it is the root of a cluster or of a mount."""
     if place.client is None:
         return await in_thread(partial(_above_local, place.path))
-    return [Permissions(one.mode, one.uid, one.gid, one.acl) for one in (await _upwards(place.client, place.path))[1:]]
+    return (await permissions_above(place.client, place.path))[1:]
+
+
+async def permissions_above(client: AsyncClient, path: str) -> list[Permissions]:
+    """Those of a directory, and then those of the directories above it, up to the root of the cluster."""
+    return [Permissions(one.mode, one.uid, one.gid, one.acl) for one in await _upwards(client, path)]
 
 
 def _above_local(path: str) -> list[Permissions]:

@@ -23,6 +23,7 @@ from shoalfs.mds import messages as m
 from shoalfs.mds.check import repair_planner
 from shoalfs.mds.messages.change_log import FinishWrites, SetChangeLog, TendChangeLog
 from shoalfs.mds.messages.grants import MarkRealm
+from shoalfs.mds.messages.mirrors import MARKS_MAX, Mirror, Role, SetMirror
 from shoalfs.mds.messages.space import Reserve
 from shoalfs.mds.ops.log_entry import encode_entry
 from shoalfs.mds.ops.work import COUNTS, items_of
@@ -37,7 +38,7 @@ FRAGMENT = b"f" * 16
 OF_NO_FILE = {
     *(m.Op.REGISTER_TARGET, m.Op.SET_TARGET_STATE, m.Op.SET_TARGET, m.Op.REMOVE_TARGET, m.Op.CHANGE_GROUP),
     *(m.Op.SETTLE_GROUP, m.Op.CREATE_POOL, m.Op.SET_POOL, m.Op.REMOVE_POOL, m.Op.CHANGE_GRANTS, m.Op.SET_LIMIT),
-    *(m.Op.SET_SCHEDULE, m.Op.NOTE_BACKUP, m.Op.SET_USER_SNAPSHOTS, m.Op.EXPECT_TARGET, m.Op.SET_MIRROR),
+    *(m.Op.SET_SCHEDULE, m.Op.NOTE_BACKUP, m.Op.SET_USER_SNAPSHOTS, m.Op.EXPECT_TARGET),
 }
 
 
@@ -191,6 +192,8 @@ def change_settings(md):
     md.alone(m.CountTime(1 << 40))
     md.alone(m.ExpireFile(cache, b"0", inos[0]))
     md.alone(m.ApplyRepair(0, tuple((b"O%08d" % at, None) for at in range(BOUNDS.repaired_max))))
+    marks = tuple(m.SetScratch(md.mkdir(b"marked%d" % at, parent=md.top).ino, True) for at in range(MARKS_MAX))
+    md.alone(SetMirror(Mirror("id", Role.SOURCE, md.top, b"/top", "west", b"/top", epoch=1), marks))
     md.alone(m.NoteSilence(md.session, True))
     for _ in range(BOUNDS.ranges_max + 200):
         md.do(m.ReserveChunks(CHUNK_RANGE_MAX))

@@ -1,0 +1,224 @@
+"""The second half of a pass: gives the staged files their names, and takes the old names away.
+
+The renames go to the leader as steps, so up to 256 of them take effect at one instant. For a longer switch, the order
+keeps the promises in between:
+
+1. Directories lose the rights that they will not have.
+2. A directory that moves goes into the stage of its new parent. It comes out when all in it is done, by this same
+   order, as a new directory does.
+3. Files get their names in the order in which they were written, and then symlinks.
+4. A directory that moves to a hidden name does so only now: that is how programs retire a checkpoint.
+5. Old names go, the newest first. A directory goes into the stage at once, and is emptied there at the end.
+6. Directories get their new rights.
+
+Each action first looks where its file is, so a switch that was interrupted is simply repeated.
+"""
+
+import enum
+import errno
+import os
+from collections.abc import Sequence
+from functools import cache
+from itertools import batched, chain, count, groupby
+from typing import Final
+
+import msgspec
+
+from shoalfs.base.errors import from_wire
+from shoalfs.base.ids import InodeId
+from shoalfs.client import removal
+from shoalfs.client.client import rooted
+from shoalfs.client.errors import do_each
+from shoalfs.client.mirrors.site import Name
+from shoalfs.client.mirrors.staging import AT_A_TIME, NumberedTree, Staging
+from shoalfs.client.transfer.entries import Entry, ancestors, temporary_name
+from shoalfs.client.transfer.report import Report
+from shoalfs.mds import messages as m
+from shoalfs.mds.messages import acl
+
+_AT_ONCE: Final = m.STEPS_TOGETHER_MAX
+
+
+class _Turn(enum.IntEnum):
+    """The order within the top, and within each new or moved directory."""
+
+    HIDE = enum.auto()
+    DIRECTORY = enum.auto()
+    FILE = enum.auto()
+    SYMLINK = enum.auto()
+    RETIRED = enum.auto()
+    REMOVAL = enum.auto()
+    STAGE = enum.auto()
+    RIGHTS = enum.auto()
+    SHOW = enum.auto()
+
+
+class _Action(msgspec.Struct, array_like=True):
+    """Move what is at the first of ``sources`` to ``name``; with an ``ino``, only that inode. What is at ``name``
+    goes, also without any sources: a directory to ``aside``, or without that away. With ``rights``, the directory at
+    that path gets its attributes instead."""
+
+    name: Name
+    aside: Name | None = None
+    sources: tuple[Name, ...] = ()
+    ino: int = 0
+    rights: bytes | None = None
+
+
+class Switch:
+    """For a plan whose files are all staged. Methods raise OSError and ShoalError."""
+
+    def __init__(self, staging: Staging, report: Report) -> None:
+        self._staging = staging
+        self._report = report
+        self._site, self._plan, self._directories = staging.site, staging.plan, staging.plan.directories
+        self._who = staging.site.client.user
+        self._live = NumberedTree(self._site.client, {path: one.ino for path, one in self._directories.items()})
+        self._serials = count()
+        self._widened = set[bytes]()  # directories that have yet to get rights, or another owner
+        self._scope = cache(self._scope_of)
+
+    async def run(self) -> None:
+        olds = [path for path, one in self._directories.items() if one.old is not None]
+        await do_each(self._narrow, olds, AT_A_TIME)
+        await self._schedule_directories()
+        self._schedule_files()
+        decode = msgspec.msgpack.Decoder(_Action).decode
+        for page in batched(map(decode, self._plan.ledger.noted_in_order(b"switch ")), _AT_ONCE, strict=False):
+            for is_rights, same in groupby(page, lambda one: one.rights is not None):
+                actions = list(same)
+                await (self._finish([one.rights or b"" for one in actions]) if is_rights else self._rename(actions))
+        stages = [(self._directories[path].ino, self._staging.name) for path in filter(self._plan.has_names, olds)]
+        await do_each(
+            self._empty, [name for name, left in zip(stages, await self._site.look_up(stages), strict=True) if left]
+        )
+        entered = {os.path.dirname(path) for path in olds if self._directories[path].is_moved}
+        await self._finish([*{*olds, *entered}])
+
+    # --- the order ---------------------------------------------------------------------------------------------------
+
+    def _scope_of(self, path: bytes) -> bytes:
+        """The beginning of the keys of all actions in a directory."""
+        one = self._directories.get(path)
+        above = self._scope(os.path.dirname(path)) if path else b"switch "
+        if one is None or not (one.is_moved or self._is_staged_new(path)):
+            return above
+        is_retired = one.old is not None and _is_hidden(path) and not _is_hidden(one.old)
+        return above + self._key(
+            _Turn.RETIRED if is_retired else _Turn.DIRECTORY, one.entry.mtime_ns if one.entry else 0
+        )
+
+    def _is_staged_new(self, path: bytes) -> bool:
+        return self._directories[path].old is None and self._directories[os.path.dirname(path)].old is not None
+
+    def _key(self, turn: _Turn, time_ns: int) -> bytes:
+        return bytes([turn]) + time_ns.to_bytes(9, signed=True) + next(self._serials).to_bytes(6)
+
+    def _add(self, directory: bytes, turn: _Turn, action: _Action, time_ns: int = 0) -> None:
+        self._plan.ledger.note(self._scope(directory) + self._key(turn, time_ns), msgspec.msgpack.encode(action))
+
+    def _at(self, path: bytes, *, shows: bool) -> _Action:
+        """The action that frees a name of the new tree, and with ``shows`` gives it to what is staged for it."""
+        parent, name = self._directories[os.path.dirname(path)], os.path.basename(path)
+        return _Action((parent.ino, name), (parent.stage, temporary_name(name)), ((parent.stage, name),) * shows)
+
+    async def _schedule_directories(self) -> None:
+        plan, moved = self._plan, {path: one.old for path, one in self._directories.items() if one.is_moved and one.old}
+        parents = await do_each(self._staging.old_ino, map(os.path.dirname, moved.values()), AT_A_TIME)
+        for (path, old), old_parent in zip(moved.items(), parents, strict=True):
+            parent, sources = self._directories[os.path.dirname(path)], [(old_parent, os.path.basename(old))]
+            if (left := plan.new_path(os.path.dirname(old))) is not None:
+                sources.append((self._directories[left].stage, temporary_name(os.path.basename(old))))
+            hiding = _Action((parent.stage, os.path.basename(path)), None, tuple(sources), self._directories[path].ino)
+            self._add(path, _Turn.HIDE, hiding)
+            self._report.counts["updated"] += 1
+        for path, one in self._directories.items():
+            if (one.is_moved or one.old is None) and self._directories[os.path.dirname(path)].old is not None:
+                self._add(path, _Turn.SHOW, self._at(path, shows=True))
+            if one.old is not None and one.stage and not one.loses_directories:
+                self._add(path, _Turn.STAGE, _Action((one.ino, self._staging.name)))
+            if path in self._widened and not moved.keys().isdisjoint((path, *ancestors(path))):
+                self._add(path, _Turn.RIGHTS, _Action((one.ino, b""), rights=path))
+
+    def _schedule_files(self) -> None:
+        plan, ledger = self._plan, self._plan.ledger
+        for page in chain(ledger.postponed("file"), ledger.postponed("link")):
+            for entry in page:
+                if self._directories[entry.parent].old is not None:
+                    turn = _Turn.SYMLINK if entry.is_symlink else _Turn.FILE
+                    self._add(entry.parent, turn, self._at(entry.path, shows=True), entry.changed_ns)
+        for page in ledger.postponed("removal"):
+            for entry in page:
+                parent = plan.new_path(entry.parent)
+                if parent is not None and not ledger.is_marked("new", path := os.path.join(parent, entry.name)):
+                    self._add(parent, _Turn.REMOVAL, self._at(path, shows=False), (1 << 64) - entry.mtime_ns)
+                    self._report.counts["deleted"] += not (entry.is_dir and plan.new_path(entry.path))
+
+    # --- doing -------------------------------------------------------------------------------------------------------
+
+    def _entry(self, path: bytes) -> Entry:
+        entry = self._directories[path].entry
+        assert entry is not None, "it has been found"
+        return entry
+
+    async def _narrow(self, path: bytes) -> None:
+        now = (await self._live.look_up(path)).permissions
+        narrow = now.restricted_to(wanted := self._entry(path).permissions)
+        if narrow != wanted:
+            self._widened.add(path)
+        if narrow != now:
+            xattrs = self._site.client.shared.vfs.xattrs
+            await xattrs.set(self._who, self._directories[path].ino, m.ACL_ACCESS, acl.encode(narrow.entries))
+
+    async def _finish(self, paths: Sequence[bytes]) -> None:
+        await do_each(self._live.set_attributes, map(self._entry, paths), AT_A_TIME)
+
+    async def _rename(self, actions: Sequence[_Action]) -> None:
+        names = list({name for one in actions for name in (one.name, *one.sources)})
+        at, steps = dict(zip(names, await self._site.look_up(names), strict=True)), list[m.Step]()
+
+        def move(source: Name, target: Name, inode: m.Inode, replaced: m.Inode | None) -> None:
+            request = m.Rename(self._who, *source, *target)
+            steps.append(_step(m.Op.RENAME, request, inode.ino, replaced.ino if replaced else InodeId(0)))
+            at[source], at[target] = None, inode
+
+        for action in actions:
+            found = [(name, one) for name in action.sources if (one := at[name]) and action.ino in (0, one.ino)]
+            if action.sources and not found:
+                continue
+            there = at[action.name]
+            if there is not None and there.is_dir and action.aside is not None:
+                move(action.name, action.aside, there, None)
+            elif there is not None and (not found or found[0][1].is_dir):
+                op, kind = (m.Op.RMDIR, m.Rmdir) if there.is_dir else (m.Op.UNLINK, m.Unlink)
+                steps.append(_step(op, kind(self._who, *action.name), there.ino, InodeId(0)))
+                at[action.name] = None
+            if found:
+                move(found[0][0], action.name, found[0][1], at[action.name])
+        try:
+            await self._send(steps)
+        finally:  # the client's cache knows nothing of steps that have not passed through it
+            inos = {ino for step in steps for ino in (step.ino, step.replaced)} | {parent for parent, _ in at}
+            self._site.client.shared.metadata.recalls.drop(set(at), inos, keeps_kernel_names=False)
+
+    async def _send(self, steps: list[m.Step]) -> None:
+        while some := tuple(steps[:_AT_ONCE]):
+            outcomes = (await self._site.client.shared.session.mutate(m.Op.STEPS, m.Steps(some), m.Stepped)).outcomes
+            if outcomes[-1].code:
+                raise from_wire(outcomes[-1].code, outcomes[-1].text)
+            steps = steps[len(outcomes) :]
+
+    async def _empty(self, stage: Name) -> None:
+        def fail(path: bytes, reason: str) -> None:
+            raise OSError(errno.EIO, reason, path)
+
+        report = removal.Report(lambda _: None, fail)
+        await removal.remove(rooted(self._site.client, stage[0]), os.fsdecode(stage[1]), report)
+
+
+def _is_hidden(path: bytes) -> bool:
+    return b"/." in b"/" + path
+
+
+def _step(op: m.Op, request: m.Rename | m.Unlink | m.Rmdir, ino: InodeId, replaced: InodeId) -> m.Step:
+    return m.Step(op, msgspec.Raw(msgspec.msgpack.encode(request)), ino, replaced)
