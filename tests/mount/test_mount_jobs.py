@@ -96,6 +96,7 @@ def turns_of(capped, calls):
     for call in calls:
         call()
         turns += has_printed()
+    assert capped.poll() is None, capped.stdout.read()
     return turns
 
 
