@@ -52,11 +52,13 @@ class _Side:
             raise PosixError(errno.EINVAL, f"snapshot {found.name} is not that of a mirror")
         self.snapshot, self._txn, self._history, self._shown = found, txn, history, with_snapshots(history, txn)
         self._paths = {found.root: b""}
+        self._inodes: dict[InodeId, m.Inode | None] = {}
 
     def inode(self, ino: InodeId) -> m.Inode | None:
-        if ino >= self.snapshot.next_ino or not self._mask & self._history.covering(self._txn, ino):
-            return None
-        return self.load(records.INODE, keys.inode(ino))
+        if ino not in self._inodes:
+            is_covered = ino < self.snapshot.next_ino and self._mask & self._history.covering(self._txn, ino)
+            self._inodes[ino] = self.load(records.INODE, keys.inode(ino)) if is_covered else None
+        return self._inodes[ino]
 
     def load[T: Message](self, codec: records.Codec[T], key: bytes) -> T | None:
         value = kept_rows.seen_by(self._txn, key, self.snapshot.generation)

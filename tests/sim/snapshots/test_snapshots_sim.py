@@ -4,8 +4,9 @@ import re
 
 import pytest
 
+from shoalfs.base.errors import DamagedRecord
 from shoalfs.mds.model import extents
-from shoalfs.mds.model.history import coverage, kept_rows, recorder, view
+from shoalfs.mds.model.history import coverage, kept_rows, recorder, tracking, view
 from shoalfs.mds.ops.history import index_names
 from shoalfs.mds.query import differences
 from sim.broken import Broken
@@ -49,3 +50,14 @@ def test_simulation_finds_injected_bug(bug, monkeypatch):
             if re.search(words, str(verdict)):
                 return
     pytest.fail(f"no history has ended with {words!r}")
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("forgotten", "IEX")
+def test_simulation_finds_missing_marks(forgotten, monkeypatch):
+    mark = tracking.mark
+    monkeypatch.setattr(
+        tracking, "mark", lambda txn, history, key, mask: chr(key[0]) == forgotten or mark(txn, history, key, mask)
+    )
+    with pytest.raises((Broken, DamagedRecord), match=r"wrong|has no name"):
+        list(map(mirror_world.run, range(20)))
