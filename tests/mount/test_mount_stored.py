@@ -12,8 +12,11 @@ import pytest
 from harness.cluster import Cluster
 from harness.daemons import stored
 from harness.waits import wait_until
+from shoalfs.cli.commands.snapshots.operating import ask
 from shoalfs.host import mount_attributes
-from shoalfs.mds.messages import Reserved, ScratchStatus
+from shoalfs.host.connection import locate
+from shoalfs.mds.messages import Reserved, ScratchStatus, UserRules
+from shoalfs.mds.model.history.coverage import all_snapshots, user_rules
 from shoalfs.mds.query import scans
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.lmdb_store import LmdbStore
@@ -199,6 +202,30 @@ def test_stored_reserved_room_is_read_and_ends_because_its_file_is_closed(fresh:
 
     with fresh.unhung():
         wait_until(lambda: used_bytes() == 40_000, "the room is free")
+        fresh.fsck()
+    fresh.down()
+
+
+def test_stored_mirrors_and_snapshots_of_users_go_on(fresh: Cluster):
+    stored.unpack("store-4-log-20", fresh.root)
+    with closing(LmdbStore.open(str(fresh.state / "data/mds-1/store"))) as store, store.read() as txn:
+        sent, _, own = all_snapshots(txn)  # read here, because the user's expires
+        assert user_rules(txn) == UserRules(2, 366 * 86_400)
+    assert (own.name, own.owner, own.charges[0].size_bytes) == ("mine~1000", 1000, 1000)
+    fresh.up()
+
+    async def changed(snapshots):
+        new = await snapshots.take(b"/mirrored", "later", mirror="another")
+        return sorted([item.new_names[0].path async for page in snapshots.differences(sent, new) for item in page])
+
+    with fresh.unhung():
+        assert ask(locate(None, None, str(fresh.state)), "mirror", changed) == [b"", b"renamed", b"runs", b"runs/log"]
+        rows = json.loads(fresh.run("mirror", "list", "--json", "--state", fresh.state))
+        assert sorted((row["path"], row["role"]) for row in rows) == [("/copy", "copy"), ("/mirrored", "source")]
+        with pytest.raises(OSError, check=lambda error: error.errno == errno.EROFS):
+            (fresh.point / "copy/new").mkdir()
+        fresh.run("mirror", "take-over", fresh.point / "copy", "--keep")
+        (fresh.point / "copy/new").mkdir()
         fresh.fsck()
     fresh.down()
 
