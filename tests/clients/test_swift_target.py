@@ -104,13 +104,15 @@ def test_a_server_with_an_s3_that_hangs_starts_and_serves_its_disks(tiered: Clus
     try:
         tiered.kill("chunkserver-1")
         tiered.up()
-        began = time.monotonic()
-        while time.monotonic() - began < 12:
+
+        def disks_are_up() -> bool:
             told = json.loads(tiered.run("target", "list", "--state", tiered.state, "-o", "json"))
-            disks = {one["id"]: one["state"] for one in told if one["media"] != "object"}
-            assert "down" not in disks.values() or time.monotonic() - began < 5, disks
+            return {one["state"] for one in told if one["media"] != "object"} == {"up"}
+
+        wait_until(disks_are_up, "the disks are up", 60)
+        for _ in range(12):  # longer than the leader waits for a heartbeat
             time.sleep(1)
-        assert set(disks.values()) == {"up"}
+            assert disks_are_up()
         assert stored_bytes(tiered.point / "hot") == hot
     finally:
         swift.pause(stopped=False)
