@@ -14,6 +14,7 @@ import re
 import textwrap
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final
 
@@ -361,6 +362,8 @@ def example(kind: Any) -> Any:
             return 1.0
         case msgspec.inspect.StrType():
             return "name"
+        case msgspec.inspect.DateTimeType():
+            return datetime.fromtimestamp(1, UTC)
         case msgspec.inspect.BytesType():
             return b"name"
     raise AssertionError(kind)

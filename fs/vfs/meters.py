@@ -149,6 +149,11 @@ class Meters:
     def of(self, job: str, uid: int) -> Meter:
         return self._meters.get(job) or self._meters.setdefault(job, Meter(self, job, uid))
 
+    def forget(self, has_ended: Callable[[str], bool]) -> None:
+        """Drop the meters of jobs that will make no more calls."""
+        self._collect()
+        self._meters = {job: meter for job, meter in self._meters.items() if not has_ended(job)}
+
     def add(self, job: str, uid: int, load: Load) -> None:
         if load != Load():
             name = job if job in self._jobs or len(self._jobs) < JOBS_REPORTED_MAX else OTHERS

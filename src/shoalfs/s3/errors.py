@@ -23,6 +23,7 @@ class Code(enum.Enum):
     AccessForbidden = 403, "No CORS rule of the bucket allows this origin, method and headers."
     AuthorizationHeaderMalformed = 400, "The Authorization header cannot be parsed."
     AuthorizationQueryParametersError = 400, "The signature in the query is incomplete or cannot be parsed."
+    ExpiredToken = 400, "The access key has expired."
     InvalidAccessKeyId = 403, "There is no such access key."
     RequestTimeTooSkewed = 403, "The time of the request differs too much from the server's time."
     SignatureDoesNotMatch = 403, "The signature is wrong: check the secret key and what was signed."

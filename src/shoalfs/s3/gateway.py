@@ -152,6 +152,9 @@ class Gateway:
         return key, keys.secret(self._master, key.id)
 
     async def _caller(self, key: keys.AccessKey) -> Caller:
+        """For each request whose signature is right."""
+        if key.has_expired(self._clock()):
+            raise S3Error(Code.ExpiredToken)
         try:
             account = await self._accounts.find(key.user)
         except KeyError as error:

@@ -3,6 +3,9 @@
 A key is a file that only root can read, ``/.shoal-s3/keys/ID`` in the served directory. Its secret is worked out from
 its id and the master key of the gateways, which is not in the cluster: so neither a dump nor the metadata shows it.
 A gateway looks at the file for each request. The lease on it makes that cheap, and a revoked key ends on all at once.
+
+A key that expires has an id that begins with ST, and the file ``ID.expiring``. A gateway of 0.10.0, which would ignore
+the expiry, does not find that.
 """
 
 import base64
@@ -11,7 +14,8 @@ import hmac
 import os
 import secrets
 import stat
-from datetime import UTC, datetime
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 from pathlib import Path
 from typing import Final
@@ -25,6 +29,12 @@ from shoalfs.s3 import by_inode
 from shoalfs.s3.errors import Code, S3Error
 from shoalfs.s3.private import KEYS, PrivateDirectory, is_roots_alone
 
+LIFE_S_MAX: Final = 3_650 * 86_400
+EXPIRED_KEPT_S: Final = 86_400  # for so long a client learns why it is refused
+EXPIRING: Final = "ST"  # begins the id of a key that expires
+
+_EXPIRING_SUFFIX: Final = ".expiring"
+_KNOWN_MAX: Final = 10_000
 _ID_DIGITS: Final = 20
 _MASTER_BYTES: Final = 32
 
@@ -37,6 +47,14 @@ class AccessKey(msgspec.Struct, frozen=True):
     bucket: str  # empty: all
     read_only: bool
     created: str
+    expires: datetime | None = None
+
+    def has_expired(self, now_s: float) -> bool:
+        return self.expires is not None and now_s >= self.expires.timestamp()
+
+
+def _path_of(key_id: str) -> str:
+    return f"{KEYS}/{key_id}{_EXPIRING_SUFFIX if key_id.startswith(EXPIRING) else ''}"
 
 
 def master_key(path: str) -> bytes:
@@ -75,13 +93,15 @@ class AccessKeys:
         """Make the directories of the gateways. Raises UserError if others than root could change them."""
         await self._private.prepare()
 
-    async def create(self, user: str, bucket: str = "", *, read_only: bool = False) -> AccessKey:
-        """Make a key that acts as ``user``."""
+    async def create(self, user: str, bucket: str = "", *, read_only: bool = False, life_s: int = 0) -> AccessKey:
+        """Make a key that acts as ``user``, for ``life_s`` or until it is revoked."""
         await self.prepare()
-        key_id = "SH" + base64.b32encode(secrets.token_bytes(12)).decode()[: _ID_DIGITS - 2]
-        key = AccessKey(key_id, user, bucket, read_only, datetime.now(UTC).isoformat(timespec="seconds"))
+        key_id = (EXPIRING if life_s else "SH") + base64.b32encode(secrets.token_bytes(12)).decode()[: _ID_DIGITS - 2]
+        now = datetime.now(UTC).replace(microsecond=0)
+        expires = now + timedelta(seconds=life_s) if life_s else None
+        key = AccessKey(key_id, user, bucket, read_only, now.isoformat(), expires)
         private = await self._private.open()
-        await private.write(f"{KEYS}/{key_id}", msgspec.json.encode(key), mode=0o600, durable=True)
+        await private.write(_path_of(key_id), msgspec.json.encode(key), mode=0o600, durable=True)
         return key
 
     async def list(self) -> list[AccessKey]:
@@ -89,14 +109,25 @@ class AccessKeys:
         private = await self._private.find()
         if private is None:
             return []
-        found = [await self._find(entry.name) for entry in await private.scandir(KEYS)]
+        found = [await self._find(entry.name.removesuffix(_EXPIRING_SUFFIX)) for entry in await private.scandir(KEYS)]
         return sorted((key for key in found if key is not None), key=lambda key: (key.created, key.id))
 
     async def revoke(self, key_id: str) -> None:
         """End a key on all gateways. Raises UserError if there is none."""
         if await self._find(key_id) is None:
             raise UserError(f"{key_id}: no such access key: see `shoal s3 key list`")
-        await (await self._private.open()).unlink(f"{KEYS}/{key_id}")
+        await (await self._private.open()).unlink(_path_of(key_id))
+
+    async def remove_expired(self, now_s: float) -> set[str]:
+        """Remove the keys that expired EXPIRED_KEPT_S ago or earlier. Returns the ids of all others."""
+        kept = set()
+        for key in await self.list():
+            if key.has_expired(now_s - EXPIRED_KEPT_S):
+                with suppress(FileNotFoundError):  # another gateway was faster
+                    await (await self._private.open()).unlink(_path_of(key.id))
+            else:
+                kept.add(key.id)
+        return kept
 
     async def find(self, key_id: str) -> AccessKey:
         """The key with this id. Raises S3Error if there is none, or not any more."""
@@ -109,7 +140,7 @@ class AccessKeys:
         private = await self._private.find()
         if private is None or not key_id.isascii() or not key_id.isalnum() or len(key_id) > _ID_DIGITS:
             return None
-        path = f"{KEYS}/{key_id}"
+        path = _path_of(key_id)
         try:
             status = await private.stat(path, follow_symlinks=False)
             known = self._known.get(key_id)
@@ -123,6 +154,8 @@ class AccessKeys:
             return None
         if key.id != key_id:
             return None
+        if len(self._known) >= _KNOWN_MAX:
+            self._known.clear()
         self._known[key_id] = (status.ino, status.version, key)
         return key
 

@@ -1,5 +1,6 @@
 """An S3 gateway in this process, and clients for it that are boto3's."""
 
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
@@ -89,11 +90,11 @@ class Client:
 
 
 @asynccontextmanager
-async def gateway(cluster: World, root: str = "") -> AsyncIterator[Running]:
+async def gateway(cluster: World, root: str = "", clock: Callable[[], float] = time.time) -> AsyncIterator[Running]:
     """A gateway for the directory ``root``, at a free port of 127.0.0.1."""
     async with connected(cluster, root) as files:
         operations = Operations(files)
-        handler = Gateway(files, MASTER, operations.table, [DOMAIN])
+        handler = Gateway(files, MASTER, operations.table, [DOMAIN], clock)
         await handler.prepare()
         listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
         async with trio.open_nursery() as nursery:

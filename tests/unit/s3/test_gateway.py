@@ -1,6 +1,7 @@
 """Who may do what: access keys, users, buckets and requests without a key. boto3 asks a real gateway."""
 
 import os
+import time
 import urllib.error
 import urllib.request
 from base64 import b64decode, b64encode
@@ -9,7 +10,9 @@ from hashlib import sha256
 import pytest
 import trio
 from botocore.exceptions import ClientError
+from urllib3 import encode_multipart_formdata
 
+from harness.in_process.vfs_world import world
 from harness.s3.s3_gateway import DOMAIN, gateway
 from shoalfs.base.errors import UserError
 from shoalfs.client.mount_paths import MountPaths
@@ -342,3 +345,49 @@ async def test_bucket_that_is_a_symlink_is_listed(server):
     for only, expected in (("", ["data", "linked", "other"]), ("linked", ["linked"])):
         client = await server.client(await server.keys.create("0", only))
         assert [bucket["Name"] for bucket in (await client.list_buckets())["Buckets"]] == expected
+
+
+async def test_expired_key_is_refused_on_an_open_connection_and_in_urls_and_forms(tmp_path):
+    now_s = time.time()
+    async with world(tmp_path) as cluster, gateway(cluster, clock=lambda: now_s) as server:
+        await server.files.mkdir("/data")
+        key, lasting = await server.keys.create("0", life_s=60), await server.keys.create("0")
+        client, old = [await server.client(key, signature_version=version) for version in ("s3v4", "s3")]
+        urls = [one.sync.generate_presigned_url("get_object", {"Bucket": "data", "Key": "a"}) for one in (client, old)]
+        fields = client.sync.generate_presigned_post("data", "b")["fields"]
+        form, kind = encode_multipart_formdata({**fields, "file": ("b", b"2")})
+
+        async def answers():
+            posted = await fetch(f"http://127.0.0.1:{server.port}/data", form, headers={"Content-Type": kind})
+            return [posted, *[await fetch(url) for url in urls]]
+
+        now_s = key.expires.timestamp() - 1
+        await client.put_object(Bucket="data", Key="a", Body=b"1")
+        assert await answers() == [(204, b""), (200, b"1"), (200, b"1")]
+        now_s += 1
+        assert await refusal(client.get_object(Bucket="data", Key="a")) == "ExpiredToken"
+        assert [(status, b"<Code>ExpiredToken<" in body) for status, body in await answers()] == [(400, True)] * 3
+        assert (await server.send("GET", "data/a", key=lasting)).status == 200
+
+
+async def test_expired_keys_are_removed_a_day_later_with_their_meters(server):
+    short, long, lasting = [await server.keys.create("0", life_s=life_s) for life_s in (60, 600, 0)]
+    for key in (short, long, lasting):
+        assert (await server.send("GET", "data", key=key)).status == 200
+    due_s, meters = short.expires.timestamp() + keys.EXPIRED_KEPT_S, server.files.shared.meters._meters
+    await server.operations.sweep.remove_expired(due_s - 1)
+    assert set(await server.keys.list()) == {short, long, lasting}
+    assert f"s3:{short.id}" in meters
+    await server.operations.sweep.remove_expired(due_s)
+    assert set(await server.keys.list()) == {long, lasting}
+    assert {job for job in server.files.shared.meters._meters if "s3:" in job} == {f"s3:{long.id}", f"s3:{lasting.id}"}
+    await server.keys.revoke(long.id)
+    assert await server.keys.list() == [lasting]
+
+
+async def test_key_that_expires_has_no_file_that_a_gateway_of_0_10_reads(server):
+    """That one reads only files whose names are alphanumeric, and ignores unknown fields."""
+    await server.keys.create("0", life_s=60)
+    lasting = await server.keys.create("0")
+    names = [entry.name for entry in await server.files.scandir("/.shoal-s3/keys")]
+    assert (len(names), list(filter(str.isalnum, names))) == (2, [lasting.id])

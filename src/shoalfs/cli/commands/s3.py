@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 
 from shoalfs.base.errors import UserError
-from shoalfs.cli.options import ClusterOptions
+from shoalfs.cli.options import ClusterOptions, period_s
 from shoalfs.cli.output import Format, OutputOption, print_json, print_rows, print_table
 from shoalfs.host import typed_paths
 from shoalfs.host.connection import ClusterChoice
@@ -29,6 +29,7 @@ _COLUMNS: Final = {
     "bucket": "bucket",
     "read_only": "read only",
     "created": "created",
+    "expires": "expires",
 }
 
 app = typer.Typer(help="Run the S3 gateway, and manage its access keys and buckets.", rich_markup_mode=None)
@@ -94,6 +95,9 @@ def create(
     user: Annotated[str, typer.Option(metavar="NAME", help="The key has the rights of this user: a name or a number.")],
     bucket: Annotated[str, typer.Option(metavar="NAME", help="Restrict the key to this bucket.")] = "",
     read_only: Annotated[bool, typer.Option("--read-only", help="Restrict the key to reading.")] = False,
+    life: Annotated[
+        str | None, typer.Option(metavar="TIME", help="The key expires after this time, such as 12h; default: never.")
+    ] = None,
     directory: DirectoryOption = "/",
     secret_file: SecretOption = None,
     output: OutputOption = Format.TABLE,
@@ -101,6 +105,9 @@ def create(
     """Create an access key and print its secret. The key is valid at once."""
     from shoalfs.s3 import accounts, addressing, keys
 
+    life_s = 0 if life is None else period_s("--life", life)
+    if life_s > keys.LIFE_S_MAX:
+        raise UserError(f"--life {life}: at most {keys.LIFE_S_MAX // 86_400} days: leave it out for a lasting key")
     if bucket and not addressing.is_bucket_name(bucket):
         raise UserError(f"--bucket {bucket}: not a valid bucket name: expected letters, digits, dots, hyphens and _")
     try:
@@ -110,17 +117,23 @@ def create(
             f"--user {user}: there is no such user on this machine: name another, or give a number"
         ) from error
     master = _master_key(secret_file, cluster.state)
-    key = _call(lambda files: keys.AccessKeys(files).create(user, bucket, read_only=read_only), directory, cluster)
+    key = _call(
+        lambda files: keys.AccessKeys(files).create(user, bucket, read_only=read_only, life_s=life_s),
+        directory,
+        cluster,
+    )
     secret = keys.secret(master, key.id)
     if output is Format.JSON:
         print_json(as_json(key, secret))
     else:
         print_table(("access key", "secret"), [(key.id, secret)])
+        if key.expires:
+            say(f"it expires at {key.expires.isoformat()}")
 
 
 @key_app.command("list")
 def list_(cluster: ClusterOptions, directory: DirectoryOption = "/", output: OutputOption = Format.TABLE) -> None:
-    """List the access keys, without their secrets."""
+    """List the access keys, without their secrets. Gateways remove a key a day after it has expired."""
     from shoalfs.s3 import keys
 
     found = _call(lambda files: keys.AccessKeys(files).list(), directory, cluster)
@@ -187,4 +200,5 @@ def as_json(key: AccessKey, secret: str = "") -> dict[str, Any]:
         "bucket": key.bucket,
         "read_only": key.read_only,
         "created": key.created,
+        "expires": key.expires and key.expires.isoformat(),
     }

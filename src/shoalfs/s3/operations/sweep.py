@@ -1,4 +1,4 @@
-"""Removes abandoned uploads, and the spare names that a gateway left when it ended.
+"""Removes expired access keys, abandoned uploads, and the spare names that a gateway left when it ended.
 
 Users can put anything into their directories of uploads, so each is swept with the rights of its user.
 """
@@ -13,6 +13,7 @@ from shoalfs.base.errors import UserError
 from shoalfs.client.client import AsyncClient
 from shoalfs.client.status import Entry
 from shoalfs.s3.accounts import Accounts
+from shoalfs.s3.keys import EXPIRING, AccessKeys
 from shoalfs.s3.operations.placing import remove_noted
 from shoalfs.s3.private import UPLOADS, PrivateDirectory
 
@@ -27,6 +28,7 @@ class Sweep:
         self._files = files
         self._private = private
         self._accounts = Accounts()
+        self._keys = AccessKeys(files)
 
     async def run(self) -> None:
         """Sweep until cancelled."""
@@ -37,7 +39,16 @@ class Sweep:
                     log.info("removed %d abandoned uploads", removed)
             except (OSError, UserError) as error:
                 log.warning("cannot remove abandoned uploads, will retry: %s", error)
+            try:
+                await self.remove_expired(time.time())
+            except (OSError, UserError) as error:
+                log.warning("cannot remove expired access keys, will retry: %s", error)
             await trio.sleep(INTERVAL_S)
+
+    async def remove_expired(self, now_s: float) -> None:
+        """Remove access keys that have long expired, and the meters of those that any gateway has removed."""
+        kept = {f"s3:{key_id}" for key_id in await self._keys.remove_expired(now_s)}
+        self._files.shared.meters.forget(lambda job: job.startswith(f"s3:{EXPIRING}") and job not in kept)
 
     async def remove_abandoned(self, before_ns: int) -> int:
         """Remove what has not changed since this time, and log what cannot be removed. Returns how many uploads."""

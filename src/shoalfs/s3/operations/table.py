@@ -51,7 +51,7 @@ class Operations:
         self.table = [replace(row, run=_checked(objects, row)) for row in rows]
 
     async def run(self) -> None:
-        """Remove uploads that were abandoned, until cancelled."""
+        """Remove abandoned uploads and expired access keys, until cancelled."""
         await self.sweep.run()
 
     def _of_buckets(self, buckets: Buckets) -> Sequence[Operation]:
