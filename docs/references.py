@@ -98,6 +98,7 @@ from shoalfs.mds.messages.jobs import JobListing, Limit
 from shoalfs.mds.messages.membership import GroupStatus
 from shoalfs.mds.messages.mirrors import MirrorListing
 from shoalfs.mds.messages.node_usage import NodeUsage
+from shoalfs.mds.messages.protection import Protection
 from shoalfs.mds.messages.roster import Machine, Roster, Token
 from shoalfs.mds.messages.upgrades import Process, Versions
 from shoalfs.process import config
@@ -388,7 +389,7 @@ def _status() -> object:
 
 def _own_status() -> object:
     quotas, limits = [("path", _of(AccountStatus))], [_of(OwnLimit)]
-    found = OwnMount("/mnt", True, "", _of(Uncommitted), 1, ("text",), 1, quotas, limits)
+    found = OwnMount("/mnt", True, "", _of(Uncommitted), 1, ("text",), 1, quotas, limits, {"path": _of(Protection)})
     return {"mounts": [own_status.as_json(found)]}
 
 

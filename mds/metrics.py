@@ -7,7 +7,7 @@ from shoalfs.mds.backup.periodic import Backups
 from shoalfs.mds.client.availability import unreadable_groups
 from shoalfs.mds.leader.group_commit import GroupCommit
 from shoalfs.mds.leader.service import MdsService
-from shoalfs.mds.messages import MdsStatus, RepairStatus, SnapshotStatus, StoreRoom, TargetState
+from shoalfs.mds.messages import MdsStatus, MirrorStatus, RepairStatus, SnapshotStatus, StoreRoom, TargetState
 from shoalfs.mds.messages.membership import GroupStatus
 from shoalfs.mds.raft.node import RaftNode
 from shoalfs.mds.store.lmdb_store import LmdbStore
@@ -33,6 +33,7 @@ def of_node(
     yield from _of_cluster(status)
     yield from service.jobs.metrics()
     yield from _of_snapshots(status.snapshots)
+    yield from _of_mirrors(status.mirrors)
     yield from _of_targets(status)
     yield from _of_repair(status.repair)
 
@@ -86,6 +87,16 @@ def _of_snapshots(found: SnapshotStatus) -> Iterator[Family]:
     yield gauge("off_site_backups_overdue", "Directories whose last backup is too old.", len(found.overdue))
     oldest_ns = min((one.snapshot_ns for one in found.backups), default=0)
     yield gauge("off_site_backup_timestamp_seconds", "The oldest of the last backups; 0: none.", oldest_ns / 1e9)
+
+
+def _of_mirrors(found: tuple[MirrorStatus, ...]) -> Iterator[Family]:
+    """The endpoint shows no paths. A directory that has taken over follows nothing, so it has no lag."""
+    labels = ("mirror", "role", "peer")
+    mirrors = {(one.id, one.role, one.peer): one for one in found if one.role != "taken_over"}
+    lags = {key: one.lag_s for key, one in mirrors.items()}
+    yield gauge("mirror_lag_seconds", "Age of the last whole moment that the copy has.", lags, *labels)
+    late = {key: one.is_late for key, one in mirrors.items()}
+    yield gauge("mirror_late", "1 if the lag is beyond its limit, or a takeover is unfinished.", late, *labels)
 
 
 def _of_targets(status: MdsStatus) -> Iterator[Family]:

@@ -26,9 +26,9 @@ from shoalfs.host.mount_attributes import (
     ENTRIES,
     FETCHED,
     INODE,
-    MIRRORS,
     PAGE_WRITES,
     PLACES,
+    PROTECTION,
     QUOTA,
     QUOTA_KINDS,
     SCRATCH,
@@ -50,7 +50,7 @@ from shoalfs.mds.messages.change_log import (
     ReadArrivals,
     ReadChangeLog,
 )
-from shoalfs.mds.messages.mirrors import FIND_MIRRORS, FindMirrors
+from shoalfs.mds.messages.protection import GET_PROTECTION, GetProtection
 
 _WARM_FROM: Final = re.compile(re.escape(WARM) + rb"\.([0-9]{1,18})")
 _CHANGES_AFTER: Final = re.compile(re.escape(CHANGES) + rb"\.(-1|[0-9]{1,19})")
@@ -115,11 +115,11 @@ class DerivedAttributes:
         return await self._of_scratch(replace(who, is_checked=False), ino, name)
 
     async def _of_scratch(self, who: m.Credentials, ino: InodeId, name: bytes) -> bytes | None:
-        if name in (SCRATCH, MIRRORS):
+        if name in (SCRATCH, PROTECTION):
             await self._pending.commit_closed()
             try:
-                if name == MIRRORS:
-                    return msgspec.json.encode((await self._metadata.read(FIND_MIRRORS, FindMirrors(ino))).body)
+                if name == PROTECTION:
+                    return msgspec.json.encode((await self._metadata.read(GET_PROTECTION, GetProtection(ino))).body)
                 return msgspec.json.encode((await self._metadata.read(m.GET_SCRATCH, m.GetScratch(ino))).body)
             except UnknownMethod as error:
                 raise PosixError(errno.EPROTO, "the leader runs an older release") from error

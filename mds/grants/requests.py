@@ -25,7 +25,7 @@ from shoalfs.mds.messages.grants import NOBODY, Grant
 from shoalfs.mds.messages.insight import GET_CONTENTION, GetContention
 from shoalfs.mds.messages.jobs import REPORT_LOAD
 from shoalfs.mds.messages.membership import WHO_LEADS
-from shoalfs.mds.messages.mirrors import FIND_MIRRORS
+from shoalfs.mds.messages.protection import GET_PROTECTION
 from shoalfs.mds.messages.space import GET_ROOM, MAKE_ROOM, RESERVE_ROOM, Reserve
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model.access import ids
@@ -304,7 +304,7 @@ RULES: Final[dict[AnyMethod, Callable[[Reach, Any], Any]]] = {
     **dict.fromkeys((m.LOOKUP, m.GETATTR, m.READDIR, m.ACCESS, m.GETXATTR, m.LISTXATTR), _covered_or_above),
     m.READLINK: _covered,
     m.GET_SCRATCH: _covered,
-    FIND_MIRRORS: _covered,
+    GET_PROTECTION: _covered,
     m.LOOKUP_MANY: _lookup_many,
     m.GETXATTR_MANY: _getxattr_many,
     m.FETCH_FILES: _fetch_files,

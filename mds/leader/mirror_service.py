@@ -17,15 +17,7 @@ from shoalfs.base.method import Nothing
 from shoalfs.base.versions import MIRRORS
 from shoalfs.mds import messages as m
 from shoalfs.mds.leader.state import LeaderState
-from shoalfs.mds.messages.mirrors import (
-    FIND_MIRRORS,
-    LIST_MIRRORS,
-    SET_MIRROR,
-    FindMirrors,
-    Mirror,
-    MirrorListing,
-    SetMirror,
-)
+from shoalfs.mds.messages.mirrors import LIST_MIRRORS, SET_MIRROR, Mirror, MirrorListing, SetMirror
 from shoalfs.mds.model import mirrors
 from shoalfs.mds.query import reads
 from shoalfs.mds.query.stored_replies import StoredMutated
@@ -63,15 +55,10 @@ class MirrorService:
     def install(self, service: Service) -> None:
         service.add(SET_MIRROR, self._set)
         service.add(LIST_MIRRORS, self._list)
-        service.add(FIND_MIRRORS, self._find)
 
     async def _list(self, call: Call, request: Nothing, payload: memoryview) -> MirrorListing:
         await self._lead()
         return MirrorListing(tuple(sorted(mirrors.records_of(self._txn), key=lambda one: one.path)), self._now_ns())
-
-    async def _find(self, call: Call, request: FindMirrors, payload: memoryview) -> MirrorListing:
-        await self._lead()
-        return MirrorListing(mirrors.covering(self._txn, request.ino), self._now_ns())
 
     async def _set(self, call: Call, request: SetMirror, payload: memoryview) -> Mirror:
         await self._lead()

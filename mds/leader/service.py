@@ -49,13 +49,14 @@ from shoalfs.mds.leases.coherence import Admission, Coherence
 from shoalfs.mds.leases.sharing import ATTRIBUTES, Dating
 from shoalfs.mds.locks.service import LockService
 from shoalfs.mds.messages.insight import LIST_USAGE
+from shoalfs.mds.messages.protection import GET_PROTECTION, GetProtection, Protection
 from shoalfs.mds.messages.readers import LEASE_DIRECTORIES, LeaseDirectories
 from shoalfs.mds.model import dentry
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model.access.grants import load_policy
 from shoalfs.mds.ops.namespace.note_reads import is_news
 from shoalfs.mds.ops.write_set import child_of
-from shoalfs.mds.query import history, reads, scans, trash
+from shoalfs.mds.query import history, protection, reads, scans, trash
 from shoalfs.mds.query.directory_names import DirectoryNames
 from shoalfs.mds.query.stored_replies import (
     StoredFetchedMany,
@@ -241,6 +242,7 @@ class MdsService:
             (m.LIST_SCHEDULES, lambda txn, _: history.schedules(txn, time.time_ns(), self._state.schedule_failures)),
             (m.GET_USAGE, get_usage),
             (m.GET_SCRATCH, self._expiry.status),
+            (GET_PROTECTION, self._protection),
             (m.GET_CREDITS, self._quotas.account_credits),
             (m.LIST_QUOTAS, list_quotas),
             (m.LIST_OWNERS, list_owners),
@@ -763,7 +765,11 @@ class MdsService:
             deletions_delayed=self._state.garbage.delay_reason,
             held_back=self.jobs.held_back(txn),
             snapshots=history.status(txn, time.time_ns(), self._state.schedule_failures),
+            mirrors=protection.of_mirrors(txn, time.time_ns()),
         )
+
+    def _protection(self, txn: ReadTxn, request: GetProtection) -> Protection:
+        return protection.of_directory(self._txn, self._state.history(), request.ino, time.time_ns())
 
 
 def _present_name(opened_as: str, link: Connection | None) -> str:

@@ -158,6 +158,23 @@ class StoreRoom(Message, frozen=True):
     is_full: bool = False
 
 
+class MirrorStatus(Message, frozen=True):
+    """How current a mirror is, by the leader's clock. The other fields are those of its record (`mirrors.py`)."""
+
+    id: str
+    role: str  # the name of its Role, in lower case
+    is_dataset: bool
+    path: bytes
+    peer: str
+    peer_path: bytes
+    moment_ns: int
+    lag_s: int
+    is_late: bool
+    left_out: tuple[bytes, ...]
+    left_out_count: int
+    failure: str
+
+
 class MdsStatus(Message, frozen=True):
     raft: RaftStatus
     map: ClusterMap
@@ -187,6 +204,7 @@ class MdsStatus(Message, frozen=True):
     cleartext_networks: tuple[str, ...] = ()  # as in GrantPolicy
     trash_reach: TrashReach = TrashReach()
     reserved_bytes: dict[PoolId, int] = msgspec.field(default_factory=dict)  # by fallocate, in bytes of files
+    mirrors: tuple[MirrorStatus, ...] = ()
 
 
 class ListPoolUsers(Message, frozen=True):

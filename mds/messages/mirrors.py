@@ -9,7 +9,7 @@ from typing import Final
 
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.method import Message, Method, Nothing
-from shoalfs.mds.messages import CLIENTS, OPERATORS, SetScratch
+from shoalfs.mds.messages import OPERATORS, SetScratch
 
 MIRRORS_MAX: Final = 128  # records of one cluster
 MIRROR_BYTES_MAX: Final = 4_096  # of one record
@@ -65,8 +65,9 @@ class Mirror(Message, frozen=True):
         return self.whole, self.next, self.undone
 
     def lag_s(self, now_ns: int) -> int:
-        """The age of what the copy has; before the first whole moment, that of the mirror."""
-        return max(0, now_ns - (self.moment_ns or self.since_ns)) // 10**9
+        """The age of what the copy has; before the first whole moment, that of the mirror. If the source's clock is
+        ahead, it counts from the arrival."""
+        return max(0, now_ns - (min(self.moment_ns, self.arrived_ns or self.moment_ns) or self.since_ns)) // 10**9
 
     def is_late(self, now_ns: int) -> bool:
         """Whether the lag is beyond ``max_lag_s``; without that, beyond five periods and a quarter of an hour."""
@@ -92,12 +93,6 @@ class SetMirror(Message, frozen=True):
     forgets: bool = False
 
 
-class FindMirrors(Message, frozen=True):
-    """Request the mirrors that have this directory. Users get no paths, names or failures."""
-
-    ino: InodeId
-
-
 class MirrorListing(Message, frozen=True):
     mirrors: tuple[Mirror, ...]
     now_ns: int  # by the leader's clock
@@ -105,4 +100,3 @@ class MirrorListing(Message, frozen=True):
 
 SET_MIRROR: Final = Method(590, "mds.set_mirror", SetMirror, Mirror, roles=OPERATORS)
 LIST_MIRRORS: Final = Method(591, "mds.list_mirrors", Nothing, MirrorListing, roles=OPERATORS, has_long_reply=True)
-FIND_MIRRORS: Final = Method(592, "mds.find_mirrors", FindMirrors, MirrorListing, roles=CLIENTS)

@@ -84,12 +84,19 @@ def protection(txn: ReadTxn, history: History, directory: InodeId) -> m.Snapshot
     return replace(found, period_s=period_s, keep=keep, may_take=may_take)
 
 
+def backups(txn: ReadTxn) -> tuple[m.OffSiteBackup, ...]:
+    return tuple(records.OFF_SITE.decode(*row) for row in txn.range(*keys.all_of(b"J")))
+
+
+def is_overdue(backup: m.OffSiteBackup, now_ns: int) -> bool:
+    return 0 < backup.max_age_s * _SECOND_NS < now_ns - backup.snapshot_ns
+
+
 def status(txn: ReadTxn, now_ns: int, failures: Mapping[str, str]) -> m.SnapshotStatus:
     snapshots = list(all_snapshots(txn))
     ready = list(filter(is_listed, snapshots))
     planned = schedules(txn, now_ns, failures).schedules
     missed = [one for one in planned if one.is_missed]
-    backups = tuple(records.OFF_SITE.decode(*row) for row in txn.range(*keys.all_of(b"J")))
     return m.SnapshotStatus(
         count=len(ready),
         held_bytes=max(0, inodes.load_counters(txn).held_bytes),
@@ -98,6 +105,6 @@ def status(txn: ReadTxn, now_ns: int, failures: Mapping[str, str]) -> m.Snapshot
         schedules=len(planned),
         missed_count=len(missed),
         missed=tuple(missed[:_MISSED_LISTED_MAX]),
-        backups=backups,
-        overdue=tuple(one.path for one in backups if 0 < one.max_age_s * _SECOND_NS < now_ns - one.snapshot_ns),
+        backups=backups(txn),
+        overdue=tuple(one.path for one in backups(txn) if is_overdue(one, now_ns)),
     )

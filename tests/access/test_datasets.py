@@ -30,6 +30,8 @@ from shoalfs.__main__ import main
 from shoalfs.cli import mount_helper
 from shoalfs.client.datasets import loop_device, mounting
 from shoalfs.host import mountinfo, processes
+from shoalfs.host.connection import ClusterChoice, call
+from shoalfs.mds.client.mirrors import MirrorClient
 from shoalfs.process.progress import Meter
 
 
@@ -224,6 +226,40 @@ def test_site_serves_a_mirrored_version_without_its_home(cluster, mnt, fresh):
     fresh.down()
     cluster.run("dataset", "export", version, fresh.root / "out", "--state", cluster.state)
     assert tree_of(fresh.root / "out") == tree
+
+
+@pytest.mark.release
+def test_both_sites_see_the_lag_of_a_mirror_and_its_last_failure(cluster, mnt, fresh):
+    def mirror_at(site):
+        rows = json.loads(shoal("status", "--json", "--state", site.state).stdout)["mirrors"]
+        return next((one for one in rows if one["directory"] == name), {})
+
+    fresh.up()
+    (mnt / "in").mkdir()
+    (mnt / "in/a").write_text("1")
+    name = f"/{mnt.name}/set"
+    (home,) = mountinfo.mounted_at(str(cluster.point), mountinfo.mounts()).mds
+    words = ("dataset", "mirror", name, "--from", home, "--state", fresh.state, "--every", "1s", "--max-lag", "1h")
+    with subprocess.Popen([sys.executable, "-m", "shoalfs", *words]) as copier:
+        try:
+            wait_until(lambda: all(mirror_at(one).get("failure") for one in (cluster, fresh)), "both see a failure")
+            assert "without a whole copy after" in fresh.run("status", "--state", fresh.state)
+            cluster.run("dataset", "create", f"{mnt}/set:v1", mnt / "in")
+            wait_until(lambda: all(mirror_at(one)["moment_ns"] for one in (cluster, fresh)), "both see a pass")
+        finally:
+            copier.kill()
+    source, copy = mirror_at(cluster), mirror_at(fresh)
+    assert [(one["role"], one["failure"], one["late"]) for one in (source, copy)] == [
+        ("source", "", False),
+        ("copy", "", False),
+    ]
+    assert source["id"] == copy["id"]
+    call(ClusterChoice(state=str(cluster.state)).locate(), forget_mirrors)
+
+
+async def forget_mirrors(operator):
+    for one in (await MirrorClient(operator.leader).all()).mirrors:
+        await MirrorClient(operator.leader).forget(one)
 
 
 def test_mirror_takes_the_name_of_a_cluster_beside_a_directory_of_that_name(cluster, tmp_path, monkeypatch):

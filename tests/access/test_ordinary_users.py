@@ -299,6 +299,28 @@ def test_status_shows_a_user_their_own_quotas_and_limits(cluster, mnt, home):
     assert {one["state"] for one in as_user(lambda: command("status"))["mounts"]} == {"well"}
 
 
+def test_status_tells_a_user_what_protects_a_directory(cluster, mnt, home):
+    def protection(path):
+        (shown,) = as_user(lambda: command("status", path))["mounts"]
+        return [one["by"] for one in shown["protection"]]
+
+    (home / "tmp").mkdir()
+    (home / "file").touch()
+    (link := cluster.root / "link-to-home").symlink_to(home)
+    cluster.run("scratch", "set", home / "tmp")
+    assert protection(home) == [[]]
+    sync(cluster.point)  # or what the test before has removed could reach the trash
+    cluster.run("trash", "retention", "1h", "--state", cluster.state)
+    cluster.run("snapshot", "create", mnt, "protects")
+    try:
+        assert protection(home) == protection(home / "file") == protection(link) == [["snapshots", "trash"]]
+        assert (protection(home / "tmp"), protection(mnt / ".snapshots/protects")) == ([[]], [])
+        assert f"{home}/tmp is protected by nothing" in cluster.run("status", home / "tmp")
+    finally:
+        cluster.run("snapshot", "remove", "protects", "--state", cluster.state)
+        cluster.run("trash", "retention", "0", "--yes", "--state", cluster.state)
+
+
 def test_a_well_mount_does_not_pass_for_a_healthy_cluster(cluster, mnt, capfd, monkeypatch):
     """Monitoring reads the exit code."""
     assert main(["status"]) == 2
@@ -326,7 +348,8 @@ def test_status_and_doctor_answer_while_the_home_is_on_a_mount_that_waits_or_is_
 
     os.kill(leader := next(one.process.pid for one in fresh.records() if one.kind == "mds"), signal.SIGSTOP)
     try:
-        assert [one["state"] for one in shown("status")["mounts"]] == ["waiting"]
+        (waiting,) = shown("status")["mounts"]
+        assert (waiting["state"], [one["by"] for one in waiting["protection"]]) == ("waiting", [None])
     finally:
         os.kill(leader, signal.SIGCONT)
     fresh.kill("mount")

@@ -7,6 +7,7 @@ import socket
 import subprocess
 import sys
 import time
+from datetime import datetime, timedelta
 
 import boto3
 import pytest
@@ -50,7 +51,10 @@ def client(key: dict[str, str], url: str, **more: object):
 
 @pytest.mark.essential
 def test_buckets_are_directories_of_the_mount(cluster):
-    key = json.loads(cluster.run("s3", "key", "create", "--user", "root", "-o", "json", "--state", cluster.state))
+    options = ("--user", "root", "--life", "12h", "-o", "json", "--state", cluster.state)
+    key = json.loads(cluster.run("s3", "key", "create", *options))
+    assert datetime.fromisoformat(key["expires"]) - datetime.fromisoformat(key["created"]) == timedelta(hours=12)
+    assert key["expires"] in cluster.run("s3", "key", "list", "--dir", cluster.point)
     s3 = client(key, f"http://{HOST}:{PORT}")
     s3.create_bucket(Bucket="data")
     s3.put_object(Bucket="data", Key="a/b", Body=b"by S3")
@@ -131,6 +135,8 @@ def test_another_gateway_serves_a_directory_of_a_mount_with_tls(cluster, tmp_pat
         (["serve", "--tls-cert", "a"], "--tls-key"),
         (["key", "create", "--user", "nobody-has-this-name"], "--user"),
         (["key", "create", "--user", "root", "--bucket", "a/b"], "--bucket"),
+        (["key", "create", "--user", "root", "--life", "0s"], "--life"),
+        (["key", "create", "--user", "root", "--life", "4000000d"], "at most"),
         (["key", "revoke", "NONE"], "shoal s3 key list"),
     ],
 )

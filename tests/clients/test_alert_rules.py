@@ -19,6 +19,7 @@ CASES = {  # series -> its values when all is well, and when not; "A+B" begins a
     "BackupFailing": {"shoal_backup_failing": (0, 1)},
     "SnapshotMissed": {"shoal_snapshot_schedules_missed": (0, 1)},
     "OffSiteBackupOverdue": {"shoal_off_site_backups_overdue": (0, 1)},
+    "MirrorLate": {'shoal_mirror_late mirror="a",peer="west"': (0, 1), 'shoal_mirror_late mirror="b"': (0, 0)},
     "TargetDown": {'shoal_target_state state="down"': ("_", 1), 'shoal_target_state state="up"': (1, "_")},
     "TargetNearlyFull": {"shoal_target_used_bytes": (84, 86), "shoal_target_capacity_bytes": (100, 100)},
     "PoolNearlyFull": {"shoal_pool_nearly_full": (0, 1)},

@@ -24,7 +24,7 @@ UNITS = ("shoal-mds.service", "shoal-chunkserver.service", "shoal-mount@.service
 def test_systemd_accepts_the_units(tmp_path):
     python = tmp_path / "100% a python"
     python.symlink_to(sys.executable)
-    names = (*UNITS, "shoal-tier.service", "shoal-backup.service", "shoal-backup.timer")
+    names = (*UNITS, "shoal-tier.service", "shoal-sync@.service", "shoal-backup.service", "shoal-backup.timer")
     for name in names:
         (tmp_path / name).write_text(shipped.text(name, str(python)))
     files = [tmp_path / name.replace("@", "@mnt-shoal") for name in names]

@@ -9,6 +9,7 @@ import shlex
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
 
@@ -17,11 +18,15 @@ from playwright.sync_api import Page, expect
 
 from harness.browser import chromium
 from harness.cluster import PATIENT, Cluster, require_fuse
+from harness.daemons.scraping import own_host, value
 from harness.machine.hosts import Hosts, require_hosts
 from harness.machine.machines import boot
 from harness.waits import sync
 from shoalfs.base.cgroups import own_job
 from shoalfs.base.limits import MIB
+from shoalfs.host.connection import ClusterChoice, call
+from shoalfs.mds.client.mirrors import MirrorClient
+from shoalfs.mds.messages.mirrors import Mirror, Role
 
 SCRIPT = "<img src=x onerror=alert(1)><script>alert(`2`)"
 SHOAL = f"{sys.executable} -m shoalfs"
@@ -74,6 +79,19 @@ def test_failures_turn_the_page_red_and_repair_shows_progress():
         expect(page.get_by_role("alert")).to_contain_text(re.compile(r"The cluster has not answered since \d\d:\d\d"))
         cluster.kill("ui")
         expect(page.get_by_role("alert")).to_contain_text("The server of this page has not answered since")
+
+
+@pytest.mark.release
+def test_late_mirror_turns_the_page_red_and_has_a_metric():
+    with opened("--metrics", f"{own_host()}:9760") as (cluster, page):
+        moment_ns = time.time_ns() - 3 * 3600 * 10**9
+        record = Mirror("id", Role.SOURCE, 1, b"/runs", "west", b"/runs", 60, moment_ns=moment_ns,
+                        left_out=(b"hf",), left_out_count=1, failure=SCRIPT)  # fmt: skip
+        call(ClusterChoice(state=str(cluster.state)).locate(), lambda one: MirrorClient(one.leader).set(record))
+        expect(page.locator("h1")).to_have_text("Degraded")
+        card = page.locator(".card", has=page.get_by_role("heading", name="Mirrors"))
+        expect(card).to_contain_text("/runs to west:/runs: late, 3 h behind; without the caches hf")
+        assert value(f"{own_host()}:9760", "shoal_mirror_late", mirror="id", role="source", peer="west") == 1
 
 
 @pytest.mark.release

@@ -75,7 +75,7 @@ async def connect_async(
     b'hello'
     """
     if target is None and state is None:
-        target = _mount_of_environment(config)
+        target = mount_of_environment(config)
     if snapshot:
         check_name(snapshot)
         is_relative = _in_mount(target) is not None
@@ -135,7 +135,7 @@ async def connect_direct(
         raise ConnectionError(text) from error
 
 
-def _mount_of_environment(config: str | None) -> str | None:
+def mount_of_environment(config: str | None) -> str | None:
     """The path in SHOAL_MOUNT. A configuration overrides it, except that of the further filesystem which it shows."""
     path = os.environ.get(usable_mounts.MOUNT_ENV) or None
     if path is None or config is None:

@@ -11,7 +11,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import aclosing
 from functools import partial
-from typing import Annotated, Any, Final
+from typing import Annotated, Any, Final, NoReturn
 
 import trio
 import typer
@@ -25,14 +25,16 @@ from shoalfs.cli.options import (
     FileOptions,
     RegionOption,
     parsed,
+    period_s,
 )
 from shoalfs.cli.output import Format, OutputOption, print_json, print_json_list, print_line, print_rows
 from shoalfs.cli.readable import cell, size
 from shoalfs.client.client import AsyncClient
-from shoalfs.client.connect import connect_async
+from shoalfs.client.connect import connect_async, mount_of_environment
 from shoalfs.client.datasets import catalog, sources
 from shoalfs.client.datasets.catalog import SHORT, Reference
 from shoalfs.client.datasets.image import Image, open_image
+from shoalfs.client.datasets.lag import LagRecords, Site
 from shoalfs.client.datasets.manifest import Manifest, differences
 from shoalfs.client.datasets.writer import Written, open_writer
 from shoalfs.client.mounted.inner_mounts import InnerMounts
@@ -467,15 +469,26 @@ def mirror_versions(
         str | None,
         typer.Option("--every", metavar="TIME", help="Keep running, with this polling interval, such as 1m."),
     ] = None,
+    max_lag: Annotated[
+        str | None,
+        typer.Option(
+            metavar="TIME",
+            help="With --every: the lag beyond which both sites warn; by default five periods, and at least 15m.",
+        ),
+    ] = None,
 ) -> None:
     """Copy versions from another cluster to this one. Only files that differ are sent, an interrupted copy goes on, and
-    a tag moves when its version is complete. Nothing is removed."""
+    a tag moves when its version is complete. Nothing is removed. With --every and an operator's role, `shoal status`
+    shows the lag at both clusters."""
     from shoalfs.client.datasets.mirror import mirror
 
     references, pause_s = (
         [_read(name)[0] for name in names],
         None if every is None else max(1, parsed("--every", every, values.duration_s)),
     )
+    if max_lag is not None and every is None:
+        raise UserError("dataset mirror: --max-lag is for a mirror that keeps running: add --every")
+    max_lag_s = 0 if max_lag is None else period_s("--max-lag", max_lag)
     name = source.removesuffix(":")  # a cluster's, even if the working directory has a directory of that name
     config = source if os.path.isfile(source) else joined.config_named(name) if joined.is_name(name) else None
 
@@ -491,14 +504,52 @@ def mirror_versions(
                             remedy = "run this as root, and give their quota room"
                             say(f"warning: {found}: its owner may be unable to read this copy: {remedy}")
 
+    if pause_s is None:
+        for reference in references:
+            _run(cluster, partial(work, reference))
+        return
+    records = _lag_records(cluster.at(), None if config else name, config, references, pause_s, max_lag_s)
+    _keep_mirroring(references, lambda reference: _run(cluster, partial(work, reference)), records, pause_s)
+
+
+def _lag_records(
+    target: ClusterChoice,
+    source: str | None,
+    config: str | None,
+    references: list[Reference],
+    every_s: int,
+    max_lag_s: int,
+) -> dict[Reference, LagRecords]:
+    def warn(text: str) -> None:
+        say(f"warning: {text}")
+
+    try:
+        place = None if target.state else mount_of_environment(target.config)
+        sites = Site.find(source, config, None), Site.find(place, target.config, target.state)
+    except ConnectionError as error:
+        warn(f"no status shows this mirror's lag: {error}")
+        return {}
+    if not set(sites[0].cluster.nodes).isdisjoint(sites[1].cluster.nodes):  # the first pass refuses that
+        return {}
+    return {one: LagRecords(*sites, one, every_s, max_lag_s, warn) for one in references}
+
+
+def _keep_mirroring(
+    references: list[Reference],
+    run_pass: Callable[[Reference], None],
+    records: dict[Reference, LagRecords],
+    pause_s: int,
+) -> NoReturn:
+    for one in records.values():
+        trio.run(one.note)
     while True:
         for reference in references:
+            moment_ns, failure = time.time_ns(), ""
             try:
-                _run(cluster, partial(work, reference))
+                run_pass(reference)
             except OSError as error:
-                if pause_s is None:
-                    raise
+                moment_ns, failure = 0, str(error)
                 say(f"{reference}: {error}: trying again in {pause_s} s")
-        if pause_s is None:
-            return
+            if reference in records:
+                trio.run(records[reference].note, moment_ns, failure)
         time.sleep(pause_s)

@@ -14,7 +14,7 @@ from shoalfs.cli.commands import limit
 from shoalfs.cli.commands.quotas import quota
 from shoalfs.cli.commands.quotas.accounts import owner_name
 from shoalfs.cli.output import Format, print_json, print_line, print_rows
-from shoalfs.cli.reports import own_mounts
+from shoalfs.cli.reports import own_mounts, protection
 from shoalfs.cli.reports.own_mounts import OwnMount
 from shoalfs.host import mountinfo
 from shoalfs.mds.messages import AccountKind, AccountStatus
@@ -27,7 +27,7 @@ _OVER: Final = {
 
 
 def show(mounts: Sequence[mountinfo.Mount], path: str | None, output: Format) -> None:
-    """Show the user's mounts, with the quotas of ``path``, or else of the working and the home directory.
+    """Show the user's mounts, with the quotas and protection of ``path``, or else of the working and home directory.
 
     Exits with 1 if a mount has a problem.
     """
@@ -57,6 +57,7 @@ def as_json(one: OwnMount) -> dict[str, Any]:
         "lost_changes": one.lost,
         "fenced": list(one.fenced),
         "free_bytes": one.free_bytes,
+        "protection": [protection.as_json(path, found) for path, found in one.protection.items()],
         "quotas": [_quota(path, status) for path, status in one.quotas],
         "limits": [
             limit.as_row(own.name, own.bytes_per_s, own.changes_per_s, is_held_back=own.is_held_back)
@@ -88,6 +89,9 @@ def _print(row: dict[str, Any]) -> None:
             when = f" from {readable.date(one['grace_ends_ns'])} on" if one["state"] == "grace" else ""
             remedy = f"remove files (`{_du(one, row['mount'])}` finds them), or ask an operator for more"
             print_line(f"  the quota of {one['kind']} {one['name']} {over}{when}: {remedy}")
+    for one in row["protection"]:
+        for line in protection.lines(one):
+            print_line(f"  {line}")
     if row["quotas"]:
         print_line()
         print_rows(Format.TABLE, row["quotas"], quota.TITLES)

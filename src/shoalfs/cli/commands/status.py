@@ -28,6 +28,7 @@ from shoalfs.cli.reports import (
     certificates,
     connections,
     filesystems,
+    mirrors,
     node_limits,
     own_mounts,
     ports,
@@ -119,9 +120,9 @@ def status(
     means that everything works, but one more failure could lose data or stop the service; JSON reports this as
     "healthy" with a list of `risks`.
 
-    With PATH, show what concerns you on its mount: whether that is well or waiting, what you have lost there, and your
-    quotas and limits. Exit code 1 if it waits, has failed, or has lost something of yours. An ordinary user who names
-    no cluster gets this view of the mounts that root has made.
+    With PATH, show what concerns you on its mount: whether that is well or waiting, what you have lost there, what
+    protects the directory, and your quotas and limits. Exit code 1 if it waits, has failed, or has lost something of
+    yours. An ordinary user who names no cluster gets this view of the mounts that root has made.
 
     Of a cluster with several filesystems it shows all in short, and with --filesystem one in full."""
     if wait and path is not None:
@@ -135,7 +136,9 @@ def status(
     if path is not None:
         if cluster.filesystem:
             cluster.at(TypedPath(path, "", usable_mounts.containing(path)))
-        own_status.show([usable_mounts.containing(path)], os.path.abspath(path), output)
+        mount = usable_mounts.containing(path)
+        is_as_written = mountinfo.mount_of(os.path.abspath(path), [mount]) is not None
+        own_status.show([mount], os.path.abspath(path) if is_as_written else os.path.realpath(path), output)
         return
     if not cluster.is_named and own_mounts.is_home_away():
         own_status.show(usable_mounts.without_access(), None, output)
@@ -394,6 +397,7 @@ def assess(found: MdsStatus, members: Mapping[int, bool]) -> Health:
     reasons += stuck_groups(found)
     reasons += full_pools(found)
     reasons += snapshots.problems(found.snapshots)
+    reasons += mirrors.problems(found.mirrors)
     if found.upkeep.deletions_held:
         reasons.append(f"deletion of chunks is suspended: {found.upkeep.held_reason}: see `shoal gc status`")
     if not reasons:
@@ -455,6 +459,7 @@ def as_json(
         "tiers": _tiers(present, usage),
         "backups": backups.as_rows(nodes.dumps),
         **snapshots.as_json(found.snapshots),
+        "mirrors": list(map(mirrors.as_json, found.mirrors)),
         "ports": port_rows,
         "metadata_nodes": node_limits.as_rows(nodes.usages),
     }
@@ -501,6 +506,8 @@ def _print(found: MdsStatus, exact: Mapping[str, Any]) -> None:
     print_line(f"redundancy {redundancy(found)}")
     print_line(f"snapshots  {snapshots.summary(found.snapshots, space.totals(found)['snapshots'])}")
     print_line(f"off-site   {snapshots.backups(found.snapshots, time.time_ns())}")
+    for number, mirror in enumerate(found.mirrors):
+        print_line(f"{'' if number else 'mirrors':<10} {mirrors.line(mirror)}")
     print_line(f"network    {connections.summary(exact['links'], exact['links_left_out'])}")
     print_line()
     members_shown = [member | {"state": _role(member, found)} for member in exact["members"]]

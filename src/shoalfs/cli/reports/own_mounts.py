@@ -16,10 +16,12 @@ from functools import partial
 from typing import Any, Final
 
 from shoalfs.base.errors import UserError
+from shoalfs.base.snapshot_numbers import is_shown
 from shoalfs.host import joined, lost_changes, mount_attributes, mountinfo
 from shoalfs.host.mount_attributes import OwnLimit, Uncommitted
 from shoalfs.host.state_dir import StateDir
 from shoalfs.mds.messages import Account, AccountKind, AccountStatus
+from shoalfs.mds.messages.protection import Protection
 
 ANSWER_S: Final = 6.0  # for each answer; a mount notices an outage sooner
 HOME_AWAY: Final = "your home directory does not answer, so clusters of your own cannot be found: tell an operator"
@@ -32,6 +34,7 @@ class OwnMount:
     """What one mount has said about this user.
 
     ``trouble`` says why the rest is not known. Each of ``quotas`` has the path at which it was asked for.
+    ``protection``: for each directory that was asked about, what protects it, or why that is not known.
     """
 
     point: str
@@ -43,6 +46,7 @@ class OwnMount:
     free_bytes: int | None = None
     quotas: list[tuple[str, AccountStatus]] = field(default_factory=list)
     limits: Sequence[OwnLimit] = ()
+    protection: dict[str, Protection | str] = field(default_factory=dict)
     asked_s: float = field(default_factory=time.monotonic)
 
     @property
@@ -72,7 +76,7 @@ class OwnMount:
 
 def ask(mounts: Sequence[mountinfo.Mount], directories: Sequence[str] | None = None) -> list[OwnMount]:
     """All at once, so that one that hangs holds up no other. With ``directories`` also the quotas and limits, with the
-    quotas that apply in those directories."""
+    quotas and the protection of those directories."""
     found = [OwnMount(mount.point) for mount in mounts]
     threads = [threading.Thread(target=_fill, args=(one, directories), daemon=True) for one in found]
     for thread in threads:
@@ -111,6 +115,8 @@ def _give_up(one: OwnMount) -> None:
 
 
 def _fill(one: OwnMount, directories: Sequence[str] | None) -> None:
+    inside = (path for path in directories or () if path == one.point or any(_up_to(one.point, path)))
+    one.protection = dict.fromkeys(inside, "the mount or its cluster does not answer")
     try:
         one.held = mount_attributes.read(one.point, mount_attributes.WAITS, Uncommitted)
         losses = lost_changes.first_page(one.point)
@@ -146,6 +152,23 @@ def _fill_from_cluster(one: OwnMount, directories: Sequence[str]) -> None:
     one.limits = answer(partial(mount_attributes.read, one.point, mount_attributes.LIMITS, list[OwnLimit]))
     space = answer(partial(os.statvfs, one.point))
     one.free_bytes = space.f_bavail * space.f_frsize
+    for path in one.protection:
+        found = answer(partial(_protection, one.point, path))
+        # A new dictionary, because after a timeout another thread reads the old one.
+        one.protection = {key: value for key, value in (one.protection | {path: found}).items() if value is not None}
+
+
+def _protection(point: str, path: str) -> Protection | str | None:
+    """For a file, that of its directory. None in a snapshot, and if a link or another mount leads out of this one."""
+    try:
+        if not _is_live_in(point, path):
+            return None
+        directory = path if os.path.isdir(path) else os.path.dirname(os.path.realpath(path))
+        return mount_attributes.read(directory, mount_attributes.PROTECTION, Protection)
+    except UserError:
+        return "the mount runs an older release"
+    except OSError as error:
+        return "the cluster runs an older release" if error.errno == errno.EPROTO else error.strerror or str(error)
 
 
 def _up_to(point: str, path: str) -> Iterator[str]:
@@ -156,4 +179,10 @@ def _up_to(point: str, path: str) -> Iterator[str]:
 
 
 def _is_directory_of(point: str, path: str) -> bool:
-    return os.path.isdir(path) and os.stat(path).st_dev == os.stat(point).st_dev
+    return os.path.isdir(path) and _is_live_in(point, path)
+
+
+def _is_live_in(point: str, path: str) -> bool:
+    """Whether it is on this mount, and in no snapshot."""
+    status = os.stat(path)
+    return status.st_dev == os.stat(point).st_dev and not is_shown(status.st_ino)

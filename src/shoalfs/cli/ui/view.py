@@ -7,6 +7,7 @@ from typing import Any, Final
 import msgspec
 
 from shoalfs.base.printable import printable
+from shoalfs.cli.reports import mirrors
 from shoalfs.cli.reports.diagnosis import losses, open_losses, unreadable
 from shoalfs.cli.reports.filesystems import word_of
 from shoalfs.mds.messages import MdsStatus
@@ -34,6 +35,7 @@ def _printable(value: object) -> object:
 def of_status(status: MdsStatus, exact: Mapping[str, Any], state: str | None) -> Row:
     """Return the page's part of the status. ``exact`` is what `shoal status --json` prints, ``state`` its --state."""
     shown = {key: exact[key] for key in (*_OF_STATUS, *_OF_HISTORY)}
+    shown["mirrors"] = [{"line": mirrors.line(one), "is_late": one.is_late} for one in status.mirrors]
     return shown | {"health": _health(status, exact, state), "disks": _disks(status, exact)}
 
 

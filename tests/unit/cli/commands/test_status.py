@@ -16,6 +16,7 @@ from shoalfs.mds.messages import (
     Absence,
     ClusterMap,
     MdsStatus,
+    MirrorStatus,
     PlacementGroup,
     Pool,
     RaftStatus,
@@ -200,7 +201,7 @@ def test_json_has_stable_keys():
         "pools", "targets", "groups", "sessions", "inodes", "inline_files", "inline_bytes",
         "orphans", "garbage_chunks", "trashed", "trashed_bytes", "trash_reach", "deletions_held", "repair",
         "capacity_bytes", "used_bytes", "counters", "links", "cleartext_networks", "links_left_out", "metadata",
-        "tiers", "backups", "snapshots", "off_site_backups", "ports", "metadata_nodes",
+        "tiers", "backups", "snapshots", "off_site_backups", "mirrors", "ports", "metadata_nodes",
     ]  # fmt: skip
     assert exact["members"][1] == {"node": 2, "address": "tcp:m:2", "up": False, "machine": ""}
     assert exact["targets"][0]["used_bytes"] == 250
@@ -257,3 +258,11 @@ async def test_a_new_leader_has_time_to_hear_of_each_target(autojump_clock, late
 
     assert assess(await ask_settled(ask), BOTH).word == word
     assert round(trio.current_time()) == seconds
+
+
+def test_late_mirror_degrades_the_cluster():
+    current = MirrorStatus("id", "copy", False, b"/runs", "east", b"/runs", 1, 42, False, (), 0, "")
+    for mirror, word in ((current, "healthy"), (msgspec.structs.replace(current, is_late=True), "degraded")):
+        found = msgspec.structs.replace(cluster(UP, UP), mirrors=(mirror,))
+        exact = as_json(found, BOTH, assess(found, BOTH), {})
+        assert (exact["health"], exact["mirrors"][0]["lag_s"]) == (word, 42)

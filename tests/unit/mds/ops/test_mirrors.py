@@ -17,7 +17,8 @@ from shoalfs.base.versions import MIRRORS
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.leader_finder import LeaderFinder
 from shoalfs.mds.client.mirrors import MirrorClient
-from shoalfs.mds.messages.mirrors import FIND_MIRRORS, FindMirrors, Mirror, Role, SetMirror
+from shoalfs.mds.messages.mirrors import Mirror, Role, SetMirror
+from shoalfs.mds.messages.protection import GET_PROTECTION, GetProtection
 from shoalfs.mds.messages.space import Reserve
 from shoalfs.mds.model import mirrors, store_format
 from shoalfs.mds.query import reads
@@ -236,6 +237,6 @@ async def test_mount_commits_before_a_directory_becomes_a_copy_and_keeps_nothing
         with pytest.raises(PosixError, match="mirror"):
             await mount.vfs.rename(ROOT, ROOT_INODE, b"top", ROOT_INODE, b"moved", 0)
         assert await copier.read("/top/inner/log") == await mount.read_file(b"log", inner) == b"before"
-        (shown,) = (await mount.session.read(FIND_MIRRORS, FindMirrors(inner))).body.mirrors
-        assert (shown.role, shown.peer, shown.peer_path, shown.failure) == (Role.COPY, "east", b"", "")
-        assert not (await mount.session.read(FIND_MIRRORS, FindMirrors(ROOT_INODE))).body.mirrors
+        (shown,) = (await mount.session.read(GET_PROTECTION, GetProtection(inner))).body.mirrors
+        assert (shown.role, shown.peer, shown.peer_path, shown.failure) == ("copy", "east", b"", "")
+        assert not (await mount.session.read(GET_PROTECTION, GetProtection(ROOT_INODE))).body.mirrors

@@ -62,6 +62,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The last off-site backup is too old"
+      - alert: ShoalMirrorLate
+        expr: max by (job, mirror, peer) (shoal_mirror_late) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The mirror {{ $labels.mirror }} with {{ $labels.peer }} is late"
       - alert: ShoalTargetDown
         expr: shoal_target_state{state="down"} == 1
         for: 2m

@@ -12,6 +12,7 @@ export function overview({ cluster, filesystem, history, answered_s }) {
   return [
     health(cluster.health, filesystem),
     figures(cluster, answered_s),
+    cluster.mirrors.length > 0 && card("Mirrors", "between this cluster and other sites", cluster.mirrors.map(mirror)),
     h(".columns.three", plotCards(history)),
     h(".columns",
       card("Capacity", "of each pool's disks, with all copies", cluster.pools.map(pool), metadata(cluster.metadata)),
@@ -51,6 +52,8 @@ function figures(cluster, now) {
     figure("Last off-site backup", offSite.length ? `${duration(Math.max(0, now - oldest))} ago` : "none", offSite.length ? `of ${offSite.map((one) => one.directory).join(", ")}` : "see shoal backup", offSite.some((one) => one.overdue) && "bad"),
     figure("Last metadata backup", newest ? `${duration(now - newest)} ago` : isUnknown ? "unknown" : "none", backups, fails ? "bad" : !newest && "warn"));
 }
+
+const mirror = ({ line, is_late }) => h("p", is_late && [h("span.pill.bad", "late"), " "], sentence(line));
 
 const gauge = (title, value, meter, detail) => h(".gauge", h(".spread", h("span", title), h("span", value)), meter, h("small", detail));
 
