@@ -97,7 +97,7 @@ class Users:
                     and not f"{old}/".startswith(f"{directory}/")
                     and not directory.startswith(old)
                 ),
-                partial(client.chown, either, chance.choice((0, 1001)), chance.choice((2001, 2002))),
+                partial(client.chown, either, chance.choice((0, 1001, 1002)), chance.choice((2001, 2002))),
                 partial(client.set_xattr, either, "system.posix_acl_access", listing(1002, chance.choice((0, 5)))),
                 partial(client.set_xattr, directory, "system.posix_acl_default", listing(1003, 7)),
                 partial(client.set_xattr, either, "user.note", self.data()[:20]),

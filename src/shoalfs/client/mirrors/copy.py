@@ -59,7 +59,7 @@ class Copy:
         """Apply the difference of two snapshots of the source, and make the result the last whole moment."""
         await self.save(next_ns=new.created_ns)
         with new_ledger() as ledger:
-            plan = Plan(ledger, old, new, await source.tree_of(new))
+            plan = Plan(ledger, old, new, source.tree_of(new))
             async for page in source.snapshots.differences(old, new):
                 await plan.add(page)
             await self._apply(plan, source, await self._whole(), b"%d" % new.created_ns)
@@ -74,7 +74,7 @@ class Copy:
         undone, unsent = await site.take(record.id, record.undone), record.undone.replace("mirror", "unsent", 1)
         is_kept = False
         with new_ledger() as ledger:
-            plan = Plan(ledger, undone, whole, await site.tree_of(whole or undone), is_reversed=True)
+            plan = Plan(ledger, undone, whole, site.tree_of(whole or undone), is_reversed=True)
             async for page in site.snapshots.differences(whole, undone):
                 for what, path in filter(None, map(_described, page if record.keeps_undone else ())):
                     is_kept = is_kept or record.is_staged or bool(await site.take(unsent, unsent))
@@ -91,7 +91,7 @@ class Copy:
 
     async def _apply(self, plan: Plan, source: Site, base: m.Snapshot | None, key: bytes) -> None:
         plan.finish()
-        staging = Staging(self.site, plan, await self.site.tree_of(base) if base else None, temporary_name(key))
+        staging = Staging(self.site, plan, self.site.tree_of(base) if base else None, temporary_name(key))
         await staging.find_directories(creates=not self.record.is_staged)
         if not self.record.is_staged:
             await staging.copy(self._options, self._report)

@@ -185,10 +185,13 @@ def _no_base(site: Site) -> OSError:
 
 
 async def _check_place(source: Site, target: Site, *, is_new: bool, opens: bool) -> None:
-    """The directories above the source protect it, too."""
-    ours, theirs = [await permissions_above(one.client, one.address.path) for one in (source, target)]
-    guards = [ours[0], *(one.for_contents() for one in theirs[1:])]
-    if opens or all(any(guard.is_within(one.for_contents()) for guard in guards) for one in ours[1:]):
+    """The directories above the source protect it, too. The root itself does not count: its owner may open it."""
+    ours, theirs = [
+        [above.for_contents() for above in (await permissions_above(one.client, one.address.path))[1:]]
+        for one in (source, target)
+    ]
+    closed = [one for one in ours if one.is_private]
+    if opens or all(any(guard.uid in (0, one.uid) and guard.is_within(one) for guard in theirs) for one in closed):
         return
     text = (
         f"a directory above {source.address} shuts out users who could enter {target.address}: "
@@ -199,7 +202,7 @@ async def _check_place(source: Site, target: Site, *, is_new: bool, opens: bool)
 
 async def _is_outdated(source: Site, snapshot: m.Snapshot, path: bytes) -> bool:
     """Whether a file that fails again and again has been removed or replaced, so that a later snapshot may arrive."""
-    then = await (await source.tree_of(snapshot)).look_up(path)
+    then = await source.tree_of(snapshot).look_up(path)
     try:
         now = await source.client.stat(os.fsencode(source.address.path) + b"/" + path, follow_symlinks=False)
     except FileNotFoundError, NotADirectoryError:

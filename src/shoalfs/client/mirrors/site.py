@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import InodeId
-from shoalfs.base.snapshot_numbers import path_of
+from shoalfs.base.snapshot_numbers import shown
 from shoalfs.client.client import AsyncClient, rooted
 from shoalfs.client.errors import os_errors, ungrouped
 from shoalfs.client.left_sessions import directory_of
@@ -67,8 +67,8 @@ class Site(NamedTuple):
             raise OSError(errno.ESTALE, f"{self.address}: another directory has taken its place: move it back")
         return taken
 
-    async def tree_of(self, snapshot: m.Snapshot) -> ClusterTree:
-        tree = ClusterTree(rooted(self.client, (await self.client.stat(path_of(snapshot.name))).ino), "/")
+    def tree_of(self, snapshot: m.Snapshot) -> ClusterTree:
+        tree = ClusterTree(rooted(self.client, shown(snapshot.view, snapshot.root)), "/")
         tree.exact = is_of_file
         return tree
 

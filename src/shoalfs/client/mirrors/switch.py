@@ -162,13 +162,18 @@ class Switch:
         return entry
 
     async def _narrow(self, path: bytes) -> None:
-        now = (await self._live.look_up(path)).permissions
-        narrow = now.restricted_to(wanted := self._entry(path).permissions)
+        """A directory that changes hands is root's meanwhile: the old owner must not see new files, nor the new owner
+        old ones."""
+        vfs, ino = self._site.client.shared.vfs, self._directories[path].ino
+        now, wanted = (await self._live.look_up(path)).permissions, self._entry(path).permissions
+        if now.uid not in (0, wanted.uid):
+            await vfs.attributes.setattr(m.SetAttr(self._who, ino, uid=0))
+            now = now._replace(uid=0)
+        narrow = now.restricted_to(wanted)
         if narrow != wanted:
             self._widened.add(path)
         if narrow != now:
-            xattrs = self._site.client.shared.vfs.xattrs
-            await xattrs.set(self._who, self._directories[path].ino, m.ACL_ACCESS, acl.encode(narrow.entries))
+            await vfs.xattrs.set(self._who, ino, m.ACL_ACCESS, acl.encode(narrow.entries))
 
     async def _finish(self, paths: Sequence[bytes]) -> None:
         await do_each(self._live.set_attributes, map(self._entry, paths), AT_A_TIME)
