@@ -433,6 +433,7 @@ async def _serve(mount: _Mount, connection: Connection, load: JobLoad) -> None:
                     locks = held.restore(parts, nursery)
                     await held.commit_steps()
                 root = await find_root(vfs, options.table.subdir) if mount.before is None else Root(mount.before.root)
+                vfs.snapshots.top = root.ino
                 nursery.start_soon(mount.losses.name_paths, parts, root.ino)
                 reports = UserReports(parts, root.ino, load.limits_of)
                 handlers = _handlers(mount, connection, root, locks, written, reports, nursery)

@@ -8,7 +8,7 @@ import msgspec
 import trio
 
 from shoalfs.base.errors import PosixError, UnknownMethod
-from shoalfs.base.ids import InodeId
+from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.pending.changes import PendingChanges
 from shoalfs.fs.vfs.kept_requests import KeptRequests
@@ -23,6 +23,7 @@ class OwnSnapshots:
     """The leader decides what a user may do. All methods raise ShoalError."""
 
     def __init__(self, core: Core, pending: PendingChanges) -> None:
+        self.top = ROOT_INODE  # the directory that is mounted
         self._core = core
         self._pending = pending
         self._kept = KeptRequests[tuple[InodeId, Request | bytes]]()
@@ -49,7 +50,7 @@ class OwnSnapshots:
         if (request.take or request.remove) and self._core.settings.table.read_only:
             raise PosixError(errno.EROFS)
         await self._pending.commit_closed()  # the directory may be new, or have another owner now
-        asked = m.UserRequest(who, ino, request.take, request.remove, secrets.token_bytes(16))
+        asked = m.UserRequest(who, ino, request.take, request.remove, secrets.token_bytes(16), self.top)
         try:
             async with self._turns:
                 return await self._core.session.ask_patiently(m.OWN_SNAPSHOTS, asked, m.TAKE_MS + 5_000)

@@ -63,7 +63,8 @@ class Vfs:
         self.whole_files = WholeFiles(core)
         derived = DerivedAttributes(core, pending, files, attributes)
         self.trash = trash = TrashRequests(core.metadata, pending)
-        jobs, snapshots = JobQuotas(core, pending), OwnSnapshots(core, pending)
+        self.snapshots = snapshots = OwnSnapshots(core, pending)
+        jobs = JobQuotas(core, pending)
         self.xattrs = Xattrs(
             core.metadata, pending, derived, trash, jobs, snapshots, attributes.seen, files.commit_written
         )

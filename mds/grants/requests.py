@@ -288,10 +288,10 @@ def _list_own_trash(reach: Reach, request: m.ListOwnTrash) -> Any:
 
 
 def _own_snapshots(reach: Reach, request: m.UserRequest) -> Any:
-    """Users under different grants may have the same id."""
-    root = reach.require(request.ino).root
-    changes = request.take is not None or bool(request.remove)
-    return _as_caller(reach, request.ino, replace(request, grant_root=root), writes=changes)
+    grant = reach.require(request.ino)
+    top = request.top if reach.covering(reach.find(request.top)) is grant else grant.root
+    request = replace(request, top=top, outside=tuple(reach.restricted.by_root.keys() - {grant.root}))
+    return _as_caller(reach, request.ino, request, writes=request.take is not None or bool(request.remove))
 
 
 def _covered_ones(reach: Reach, request: m.CountReads | m.InodeList | GetContention) -> Any:

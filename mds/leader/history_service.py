@@ -58,6 +58,8 @@ _SYNCS_AT_ONCE: Final = 64
 _MISSING_MAX: Final = 1_000  # clients that are named for one snapshot
 _SCHEDULED_TOGETHER_MAX: Final = 100
 _ABANDONED_NS: Final = 7 * 86_400 * 10**9  # the snapshot of a backup that was killed, and never ran again
+# A user's snapshot is not swept before this age. That paces a loop, each round of which makes all targets sync.
+_USERS_PAUSE_NS: Final = 60 * 10**9
 _PAGE_ITEMS: Final = 4_000
 _PAGE_S: Final = 1.0  # then the reply has what was found so far
 _PATH_ROWS: Final = 5_000  # that one step of finding a path reads
@@ -214,15 +216,13 @@ class HistoryService:
         with self._store.read() as txn:
             if not USER_SNAPSHOTS.is_in(reads.cluster_version(txn)):
                 raise PosixError(errno.EOPNOTSUPP, m.UPGRADE_FOR_USERS)
-            own = history.of_user(txn, request).snapshots
+            own = history.of_user(txn, self._state.history(), request).snapshots
         uid, made = request.who.uid, None
         for one in own:
             if one.name in request.remove or one.name.rpartition("~")[0] in request.remove:
                 await self._remove(one, f"user {uid} has asked for it")
         if request.take is not None:
-            wanted = m.CreateSnapshot(
-                request.take, request.ino, b"", request.token, owner=uid, grant_root=request.grant_root
-            )
+            wanted = m.CreateSnapshot(request.take, request.ino, b"", request.token, owner=uid, top=request.top)
             with self._store.read() as txn:  # also here, because taking one makes other clients commit
                 check_name(wanted.name, m.SNAPSHOT_NAME_BYTES_MAX)
                 check_root(txn, wanted.root)
@@ -231,7 +231,7 @@ class HistoryService:
             path = await self._path_of(request.ino)
             made = await self._take_one(call, msgspec.structs.replace(wanted, path=path), payload)
         with self._store.read() as txn:
-            listing = history.of_user(txn, request)
+            listing = history.of_user(txn, self._state.history(), request)
         return msgspec.structs.replace(listing, taken=made.name, lacks_writes=bool(made.missing)) if made else listing
 
     async def _path_of(self, directory: InodeId) -> bytes:
@@ -329,11 +329,11 @@ class HistoryService:
             elif (expires_ns := rules.expires_ns(snapshot)) is not None and time.time_ns() >= expires_ns:
                 await self._remove(snapshot, "it has expired")
         with self._store.read() as txn:
-            removed = [one.generation for one in all_snapshots(txn) if one.state is m.SnapshotState.REMOVED]
-        for generation in removed:
-            while True:
+            removed = [one for one in all_snapshots(txn) if one.state is m.SnapshotState.REMOVED]
+        for snapshot in removed:
+            while snapshot.owner is None or abs(time.time_ns() - snapshot.created_ns) >= _USERS_PAUSE_NS:
                 began = trio.current_time()
-                if (await self._propose(m.Op.SWEEP_SNAPSHOT, m.SweepSnapshot(generation), m.Swept)).done:
+                if (await self._propose(m.Op.SWEEP_SNAPSHOT, m.SweepSnapshot(snapshot.generation), m.Swept)).done:
                     break
                 await trio.sleep(trio.current_time() - began)  # clients get at least half of the time
 

@@ -6,7 +6,7 @@
 import enum
 from typing import Final
 
-from shoalfs.base.ids import InodeId, SessionId, TargetId
+from shoalfs.base.ids import ROOT_INODE, InodeId, SessionId, TargetId
 from shoalfs.base.method import Message
 from shoalfs.mds.messages.records import Credentials, Inode
 
@@ -100,7 +100,7 @@ class Snapshot(Message, frozen=True):
     caches: tuple[InodeId, ...] = ()  # the directories whose contents it omits
     name_index: int = 0  # see `mds/model/history/tracking.py`
     owner: int | None = None  # the user who has taken it; None: an operator
-    grant_root: InodeId = InodeId(0)  # of the grant under which that was done, if by a restricted client
+    top: InodeId = InodeId(0)  # of the user's request
     charges: tuple[Charge, ...] = ()
 
     def omits(self, directory: Inode) -> bool:
@@ -120,7 +120,7 @@ class CreateSnapshot(Message, frozen=True):
     schedule: str = ""
     mirror: str = ""
     owner: int | None = None
-    grant_root: InodeId = InodeId(0)
+    top: InodeId = InodeId(0)
 
 
 class ConfirmSnapshot(Message, frozen=True):
@@ -211,14 +211,19 @@ class SnapshotListing(Message, frozen=True):
 
 class UserRequest(Message, frozen=True):
     """List the user's snapshots: after removing some, or taking one of the directory ``ino``. Names may be short or
-    full. ``grant_root`` is set by the leader: a restricted client sees only those that were taken under its grant."""
+    full.
+
+    The tenants of different volumes have the same user ids. So a request has only the snapshots below ``top``, the root
+    of its mount or grant, and not below ``outside``, the client's other grants. A removed directory is where it was.
+    """
 
     who: Credentials
     ino: InodeId
     take: str | None = None
     remove: tuple[str, ...] = ()
     token: bytes = b""
-    grant_root: InodeId = InodeId(0)
+    top: InodeId = ROOT_INODE
+    outside: tuple[InodeId, ...] = ()
 
 
 class UserListing(Message, frozen=True):

@@ -12,11 +12,11 @@ from typing import Final
 from msgspec.structs import replace
 
 from shoalfs.base.errors import BadMessage
-from shoalfs.base.ids import InodeId
+from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.base.versions import USER_SNAPSHOTS
 from shoalfs.mds import messages as m
 from shoalfs.mds.model import inode as inodes
-from shoalfs.mds.model import scratch, usage
+from shoalfs.mds.model import mirrors, scratch, usage
 from shoalfs.mds.model.history.coverage import History, all_snapshots, is_listed, user_rules
 from shoalfs.mds.query import reads
 from shoalfs.mds.store import keys, records
@@ -39,13 +39,18 @@ def list_snapshots(txn: ReadTxn, request: m.ListSnapshots) -> m.SnapshotListing:
     )
 
 
-def of_user(txn: ReadTxn, request: m.UserRequest) -> m.UserListing:
+def of_user(txn: ReadTxn, history: History, request: m.UserRequest) -> m.UserListing:
+    def is_below(snapshot: m.Snapshot) -> bool:
+        nearest = next((ino for ino in mirrors.way_up(txn, snapshot.root) if ino in borders), snapshot.top)
+        return nearest == request.top or borders == {ROOT_INODE}
+
+    borders = {request.top, *request.outside}
     own = (
-        replace(one, charges=one.charges[:1])
-        for one in all_snapshots(txn)
-        if one.owner == request.who.uid and is_listed(one) and request.grant_root in (0, one.grant_root)
+        records.SNAPSHOT.require(txn, keys.snapshot(one.generation))  # with its present charges
+        for one in history.shown.values()
+        if one.owner == request.who.uid and is_below(one)
     )
-    return m.UserListing(tuple(own), user_rules(txn))
+    return m.UserListing(tuple(replace(one, charges=one.charges[:1]) for one in own), user_rules(txn))
 
 
 def by_schedule(snapshots: Iterable[m.Snapshot]) -> Mapping[tuple[str, InodeId], list[m.Snapshot]]:

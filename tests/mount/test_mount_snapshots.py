@@ -19,6 +19,7 @@ from harness.daemons.stored import describe
 from harness.users import NOBODY, run_as
 from harness.waits import wait_until
 from shoalfs.cli.commands.snapshots.operating import ask, find
+from shoalfs.host import snapshot_attribute
 from shoalfs.host.connection import ClusterChoice
 
 LARGE = random.Random(1).randbytes(5_000_000)
@@ -359,3 +360,22 @@ def test_users_take_restore_and_remove_their_own(cluster: Cluster, mnt: Path, ta
         wait_until(lambda: os.listdir(mnt / "1001/.snapshots") == ["before"], "the snapshot has expired")
     finally:
         limits("--count", "4", "--life", "7d")
+
+
+def test_volume_has_no_snapshots_of_another_with_the_same_user(cluster: Cluster, mnt: Path, take):
+    def names(directory, **request):
+        listing = snapshot_attribute.ask(str(directory), "snapshot", snapshot_attribute.Request(**request))
+        return [one.name.partition("~")[0] for one in listing.snapshots]
+
+    for name in ("ours/kept", "ours/gone", "theirs"):
+        (mnt / name).mkdir(parents=True)
+    names(mnt / "theirs", take="theirs")
+    names(mnt / "ours/kept", take="kept")
+    volume = cluster.mount("volume", f"subdir=/{mnt.name}/ours")
+    try:
+        names(volume / "gone", take="gone")
+        (volume / "gone").rmdir()
+        assert names(volume, remove=("theirs",)) == ["kept", "gone"]
+        assert names(mnt) == ["theirs", "kept", "gone"]
+    finally:
+        cluster.umount("volume")

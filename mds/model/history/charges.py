@@ -72,8 +72,9 @@ def check_room(txn: ReadTxn, taken: Sequence[Snapshot], owner: int, root: Inode,
         )
         for room, (held, foreign) in zip(quotas.room(txn, account, quota, now_ns), amounts, strict=True):
             if room is not None and held > max(0, room):
-                text = f"earlier snapshots hold more old data than the quota of {usage.named(account)} has room for"
-                raise PosixError(errno.EDQUOT, f"{text}: remove one")
+                kind = AccountKind(keys.account_of(account)[0]).name.lower()
+                text = f"users' snapshots hold more old data than a {kind} quota has room for"
+                raise PosixError(errno.EDQUOT, f"{text}: remove one (`shoal snapshot list`), or some files")
             if room is not None and account == _of_user(owner) and held + foreign > max(0, room):
                 text = "with the files of others, the directory is larger than your quota"
                 raise PosixError(errno.EDQUOT, f"{text}: ask an operator for a snapshot")

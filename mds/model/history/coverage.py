@@ -148,8 +148,8 @@ class History:
         found = [
             replace(one, view=way * VIEWS_MAX + one.view)
             for way, mask in enumerate(self._ways(txn, directory))
-            for at, one in enumerate(self.living[: mask.bit_length()])
-            if mask >> at & 1 and is_listed(one) and not (way and one.is_enclosed)
+            for one in self.members(mask)
+            if is_listed(one) and not (way and one.is_enclosed)
         ]
         return sorted(found, key=attrgetter("generation"))
 

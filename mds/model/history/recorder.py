@@ -35,31 +35,47 @@ class Recorder:
         if keys.first_field(key) >= history.next_ino:
             return
         is_kept = self._labels.get(key, 0) >= history.living[-1].generation
-        if is_kept and not (history.of_users and key[0] == _INODE):
+        if is_kept and not history.of_users:
             return
         if key[0] == _INODE:
             after = new if encode is not None or new is None else records.INODE.decode(key, new)
             before = records.INODE.load(txn, key)
             if history.of_users and before is not None and before.nlink and not (after and after.nlink):
                 charges.removed(txn, history, before)
-            if is_kept or is_only_read(before, after):
-                return
-            needing = _needing_inode(history, txn, key, before, after)
-        else:
-            needing = _needing(history, txn, key, txn.get(key))
-        if (label := history.newest(needing)) > self._labels.get(key, 0):
-            newer = next(kept_rows.of_key(txn, key, label), None)
-            if newer is None:
-                if needing & (history.of_mirrors | history.of_users):
-                    unchanged = needing & ~history.through(kept_rows.last_label(txn, key))
-                    if mirrors := unchanged & history.of_mirrors:
-                        tracking.mark(txn, history, key, mirrors)
-                    if users := unchanged & history.of_users:
-                        charges.replaced(txn, history, key, users)
-                kept_rows.add(txn, key, label, txn.get(key))
-            if len(self._labels) >= _KNOWN_MAX:
-                self._labels.clear()
-            self._labels[key] = label
+            if not (is_kept or is_only_read(before, after)):
+                self._keep(txn, key, _needing_inode(history, txn, key, before, after))
+            return
+        needing = _needing(history, txn, key, txn.get(key))
+        has_added = self._keep(txn, key, needing)
+        if new is None and needing & history.of_users and not has_added:
+            self._drop_absence(txn, key)
+
+    def _keep(self, txn: Txn, key: bytes, needing: int) -> bool:
+        """Keep the row for these snapshots, unless they have it. Returns whether it was kept."""
+        history = self.history
+        if (label := history.newest(needing)) <= self._labels.get(key, 0):
+            return False
+        if len(self._labels) >= _KNOWN_MAX:
+            self._labels.clear()
+        self._labels[key] = label
+        if next(kept_rows.of_key(txn, key, label), None) is not None:
+            return False
+        if needing & (history.of_mirrors | history.of_users):
+            unchanged = needing & ~history.through(kept_rows.last_label(txn, key))
+            if mirrors := unchanged & history.of_mirrors:
+                tracking.mark(txn, history, key, mirrors)
+            if users := unchanged & history.of_users:
+                charges.replaced(txn, history, key, users)
+        kept_rows.add(txn, key, label, txn.get(key))
+        return True
+
+    def _drop_absence(self, txn: Txn, key: bytes) -> None:
+        """A row is being deleted: a last kept row that says it did not exist is needless now. No quota counts these,
+        so attributes, links and extents that come and go would let a user fill the store."""
+        label = kept_rows.last_label(txn, key)
+        if next(kept_rows.of_key(txn, key, label), None) == (label, None):
+            kept_rows.drop(txn, key, label, None, 0)
+            self._labels.pop(key, None)
 
     def would_keep(self, txn: ReadTxn, ino: InodeId) -> bool:
         """Whether the next change of the inode is its first after a snapshot that covers it."""

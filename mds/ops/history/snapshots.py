@@ -71,7 +71,7 @@ def create_snapshot(txn: Txn, context: Context, request: m.CreateSnapshot) -> m.
         context.now_ns, schedule=request.schedule, token=request.token, is_for_backup=request.is_for_backup,
         is_enclosed=is_enclosed(txn, request.root), mirror=request.mirror, caches=caches,
         name_index=(history.name_index or state.generation + 1) if request.mirror else 0,
-        owner=request.owner, grant_root=request.grant_root,
+        owner=request.owner, top=request.top,
         charges=() if request.owner is None else charges.first(txn, request.owner, request.root),
     )  # fmt: skip
     return _store(txn, made)

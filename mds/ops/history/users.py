@@ -36,9 +36,10 @@ def check_user(txn: ReadTxn, request: m.CreateSnapshot, now_ns: int) -> None:
     # One of the same name is pending, and is replaced by this repetition of its request.
     living = [one for one in stored if one.state is not m.SnapshotState.REMOVED and one.name != name]
     if sum(one.owner == request.owner for one in living) >= rules.count:
-        raise PosixError(errno.EMLINK, f"a user can have {rules.count} snapshots: remove one (`shoal snapshot list`)")
+        text = f"a user can have {rules.count} snapshots in the whole cluster"
+        raise PosixError(errno.EMLINK, f"{text}: remove one (`shoal snapshot list`)")
     if len(living) >= m.USER_SNAPSHOTS_MAX:
         raise PosixError(errno.EMLINK, f"all users together have {m.USER_SNAPSHOTS_MAX} snapshots: tell an operator")
-    if sum(one.owner == request.owner for one in stored) >= 2 * rules.count:  # or a loop would outrun the sweep
-        raise PosixError(errno.EBUSY, "the space of your removed snapshots is not freed yet: try again in a minute")
+    if sum(one.owner == request.owner for one in stored) >= 2 * rules.count:  # the sweep sets the pace of a loop
+        raise PosixError(errno.EBUSY, "your removed snapshots are not cleared away yet: try again in a minute")
     charges.check_room(txn, living, request.owner, root, now_ns)

@@ -2,18 +2,25 @@
 
 import errno
 from contextlib import suppress
+from functools import partial
 from itertools import count
 
 import pytest
+import trio
 
+from harness.in_process.clients import administer
 from harness.in_process.metadata import ALICE, BOB, ROOT, Metadata
+from harness.in_process.vfs_world import MDS, world
 from shoalfs.base.errors import NotAllowed, PosixError
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.mds import messages as m
+from shoalfs.mds.leader import history_service
 from shoalfs.mds.model.history.coverage import all_snapshots
 from shoalfs.mds.ops.state_machine import Machine, OnDamage
 from shoalfs.mds.query import history
 from shoalfs.mds.store import keys, records
+from shoalfs.transport.rpc.client_pool import open_network
+from shoalfs.transport.wire.session import Hello
 
 LIMIT = 1_000
 
@@ -43,7 +50,9 @@ class Homes(Metadata):
         return ino
 
     def charged(self):
-        listing = self.read(history.of_user, m.UserRequest(ALICE, ROOT_INODE))
+        listing = self.read(
+            lambda txn, asked: history.of_user(txn, self.machine.history, asked), m.UserRequest(ALICE, 1)
+        )
         return [sum(charge.size_bytes for charge in one.charges) for one in listing.snapshots]
 
 
@@ -83,6 +92,29 @@ def test_loop_waits_for_the_sweep(md):
         md.take()
     assert md.do(m.SweepSnapshot(last.generation), session=0).done
     md.take()
+
+
+@pytest.mark.long
+async def test_sweep_spares_the_young_snapshots_of_users(tmp_path, monkeypatch):
+    async def until_removing(count):
+        while (await network.call(MDS, m.STATUS, m.GetStatus())).body.snapshots.removing > count:
+            await trio.sleep(0.05)
+
+    monkeypatch.setattr(history_service, "_USERS_PAUSE_NS", 1 << 62)
+    async with world(tmp_path) as cluster, open_network(cluster.carriers, Hello(role=m.ADMIN, name="test")) as network:
+        await administer(cluster, m.Op.SET_USER_SNAPSHOTS, m.UserRules(1))
+        ask = partial(network.call, MDS, m.OWN_SNAPSHOTS)
+        for _ in range(2):
+            await ask(m.UserRequest(ROOT, ROOT_INODE, "s", ("s",)))
+        later = (await network.call(MDS, m.TAKE_SNAPSHOT, m.CreateSnapshot("later", ROOT_INODE, b"/"))).body
+        await ask(m.UserRequest(ROOT, ROOT_INODE, remove=("s",)))
+        await administer(cluster, m.Op.REMOVE_SNAPSHOT, m.RemoveSnapshot(later.generation))
+        await until_removing(2)
+        with fails(errno.EBUSY):
+            await ask(m.UserRequest(ROOT, ROOT_INODE, "s"))
+        monkeypatch.setattr(history_service, "_USERS_PAUSE_NS", 0)
+        await until_removing(0)
+        await ask(m.UserRequest(ROOT, ROOT_INODE, "s"))
 
 
 def test_users_and_operators_do_not_use_up_each_others_snapshots(md, monkeypatch):
@@ -198,6 +230,28 @@ def test_files_of_others_count_as_the_owners(md):
     md.write(ino, 0, 600)
     with fails(errno.EDQUOT):
         md.take()
+
+
+@pytest.mark.parametrize("what", ["attributes", "links", "extents"])
+def test_rows_that_come_and_go_are_not_kept(md, what):
+    home = md.home[ALICE]
+    ino = md.fill(home, 1)
+    md.do(m.SetAttr(ALICE, ino, size_bytes=LIMIT))
+    md.take()
+    counts = []
+    for number in range(1, 4):
+        if what == "attributes":
+            md.do(m.SetXattr(ALICE, ino, b"user.%d" % number, b"x"))
+            md.do(m.RemoveXattr(ALICE, ino, b"user.%d" % number))
+        elif what == "links":
+            md.do(m.Link(ALICE, ino, directory := md.mkdir(b"d", parent=home, who=ALICE).ino, b"f"))
+            md.do(m.Unlink(ALICE, directory, b"f"))
+            md.do(m.Rmdir(ALICE, home, b"d"))
+        else:
+            md.write(ino, 10 * number, 5)
+            md.do(m.Allocate(ino, 10 * number, 5, 0x03))
+        counts.append(md.read(lambda txn, table: len(list(txn.range(*keys.all_of(table)))), b"b"))
+    assert counts[0] == counts[-1]
 
 
 def test_older_cluster_stores_nothing_new(md):
