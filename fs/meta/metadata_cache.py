@@ -274,8 +274,8 @@ class MetadataCache:
             ):
                 request = msgspec.structs.replace(request, claim=self.next_serial(), spent=self._spent(parent, name))
             found = (await self.read_in_session(m.LOOKUP, request)).body
-            if found.inode is not None and is_list(parent) and self._views.is_reused(found.inode):
-                self.drop_everything()
+            if found.inode is not None and is_list(parent):
+                self.enter_snapshot(found.inode.ino, found.inode.atime_ns)
             self._cache.shared.note(
                 parent, is_shared=found.is_shared, shares_subdirectories=found.shares_subdirectories
             )
@@ -709,6 +709,11 @@ class MetadataCache:
         within_s, began_s = self._session.ttl_ms * WRITE_BACK_TTLS / 1000, trio.current_time()
         await self.replies.wait(overtaken, within_s)
         await self.replies.names.wait_out(names, began_s + within_s - trio.current_time())
+
+    def enter_snapshot(self, top: InodeId, taken_ns: int) -> None:
+        """Call this before reading a snapshot by its inode numbers, which a removed one may have had."""
+        if self._views.is_reused(top, taken_ns):
+            self.drop_everything()
 
     def drop_everything(self) -> list[Overtaken]:
         """Invalidate all caches, because the leases may have ended.

@@ -224,4 +224,4 @@ def test_backups_have_the_same_numbers_and_clients_notice(md):
         tops.append(md.shown(reads.resolve, m.ResolvePath(numbers.path_of(name).encode())).inode)
         md.do(m.RemoveSnapshot(snapshot.generation), session=0)
     assert tops[0].ino == tops[1].ino
-    assert [views.is_reused(tops[at]) for at in (0, 0, 1, 1)] == [False, False, True, False]
+    assert [views.is_reused(tops[at].ino, tops[at].atime_ns) for at in (0, 0, 1, 1)] == [False, False, True, False]
