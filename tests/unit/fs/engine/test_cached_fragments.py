@@ -24,7 +24,8 @@ def test_a_fragment_that_is_read_whole_is_fetched_once(tmp_path, monkeypatch, si
     with FragmentRig(load_module(), {1: data}) as rig:
         rig.engine.set_node_cache(bytes(top), False)
         rig.engine.set_room(64 * MIB, True, False)
-        assert rig.read((1,)) == [data]
+        rig.submit(0, (1,), is_ahead=True)  # a late fragment for which a program waits would be left to Python
+        assert rig.result(0) == [data]
         kept(rig)
         assert len(found_in(top)) == files
         rig.engine.clear()
