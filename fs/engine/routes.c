@@ -35,13 +35,14 @@ static bool is_sooner(struct engine *engine, const struct target *other, size_t 
            (double)one_bytes * one_pace + (double)pace_disk_lag_us(one, now_us);
 }
 
-/* Whether Python would compute the fragment from the others much sooner than its server delivers so many bytes. */
+/* Whether Python would compute the fragment from the others much sooner than its server delivers so many bytes. An only
+ * server has the others too. */
 static bool is_slow_fragment(struct engine *engine, const struct range *range, const struct target *target,
                              size_t bytes)
 {
     double pace = pace_us_per_byte(engine, target->server), typical = engine->typical_us_per_byte;
 
-    return pace > SLOW_FRAGMENT_FACTOR * typical &&
+    return engine->map.servers_count > 1 && pace > SLOW_FRAGMENT_FACTOR * typical &&
            (double)bytes * pace > SLOW_FRAGMENT_US + SLOW_FRAGMENT_FACTOR * typical * (double)rebuilt_bytes(range);
 }
 

@@ -32,6 +32,7 @@ class Rig:
     right reply, and returns what to send, or an iterator of pieces of that; None closes the connection.
     ``locations``: of chunks on a local disk."""
 
+    servers = (0, 1)
     remote_ms = 0
     exact_bytes_max = FUSE_IO_BYTES_MAX  # a block: as a chunkserver of 0.9.0; 0: as one whose Python answers
     omits_hashes = True  # False: as one of 0.7.0
@@ -45,7 +46,8 @@ class Rig:
         self.engine = module.new_engine(
             cache_bytes, cache_bytes, threads, len(os.sched_getaffinity(0)), timeout_ms, self.wake
         )
-        self.engine.set_map(0, array("I", [1, 0, 2, 1]).tobytes(), array("I", [0, 2, 1, 2]).tobytes())
+        targets = array("I", [1, self.servers[0], 2, self.servers[1]])
+        self.engine.set_map(0, targets.tobytes(), array("I", [0, 2, 1, 2]).tobytes())
 
     def __enter__(self):
         return self
