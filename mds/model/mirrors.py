@@ -82,6 +82,12 @@ class Copies:
             return None
         return PosixError(errno.EROFS, "this copier has lost its copy, to a takeover or to another copier")
 
+    @property
+    def is_returning(self) -> bool:
+        """Whether the session returns its copy to the last whole moment. No quota may stop that: it stores no new
+        bytes, and no user can make room in a copy."""
+        return any(one.undone and one.writer == self._session for one in self._by_root.values())
+
     def is_pinned(self, ino: InodeId | None) -> bool:
         """Whether this is a copy, or a directory above one."""
         return ino in self._by_root or ino in self._above

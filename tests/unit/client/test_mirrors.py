@@ -23,10 +23,12 @@ from harness.in_process.mirrored_sites import (
 )
 from shoalfs.base.errors import PosixError, UserError
 from shoalfs.base.limits import MIB
-from shoalfs.client.mirrors import passes
+from shoalfs.client.client import rooted
+from shoalfs.client.mirrors import passes, switch
 from shoalfs.client.mirrors.site import opened
 from shoalfs.client.transfer.cluster import ClusterTree
 from shoalfs.mds import messages as m
+from shoalfs.mds.messages.grants import MarkRealm
 from shoalfs.mds.messages.mirrors import SET_MIRROR
 
 pytestmark = pytest.mark.long
@@ -40,6 +42,16 @@ async def assert_equal(one, other):
 
 def is_staged(method, request):
     return method is SET_MIRROR and request.mirror.is_staged
+
+
+async def set_quota(end, path, **limits):
+    account = m.Account(m.AccountKind.DIRECTORY, (await end.client.stat(path)).ino)
+    await administer(end.cluster, m.Op.SET_QUOTA, m.SetQuota(account, m.Limits(**limits)))
+
+
+async def set_cache(end, path, size_bytes):
+    ino = (await end.client.stat(path)).ino
+    await administer(end.cluster, m.Op.SET_SCRATCH, m.SetScratch(ino, bool(size_bytes), size_bytes))
 
 
 async def test_pass_sends_only_new_bytes(tmp_path):
@@ -197,28 +209,172 @@ async def test_wrong_places_are_refused(tmp_path):
         assert not await west.client.exists("/typo")
 
 
-async def test_damaged_file_holds_up_passes_until_it_is_removed(tmp_path, monkeypatch):
-    read = ClusterTree.read
+async def test_takeover_and_going_back_need_no_room_in_quotas(tmp_path):
+    async with two_sites(tmp_path) as (east, west):
+        await set_quota(east, "/top", size_bytes=3 * MIB)
+        await east.client.write_many([("/top/old", LARGE), ("/top/small", b"small")])
+        await mirror(east, west)
+        whole = await tree_of(west.client)
+        await set_quota(west, "/top", files=5)
+        await east.client.unlink("/top/old")
+        await east.client.write_many([("/top/new", LARGE), *((f"/top/{name}", b"") for name in ("small", *"abcd"))])
+        await set_quota(east, "/top", size_bytes=2 * MIB + 5, files=6)
+        with pytest.raises(OSError, match="quota"):
+            await mirror(east, west)
+        await take_over(west)
+        assert not differences(whole, await tree_of(west.client))
+        await mirror(west, east)
+        await assert_equal(east, west)
 
-    def failing(tree, entry, *range_):
-        if entry.path == b"damaged":
-            raise OSError(errno.EIO, "no copy is intact")
-        return read(tree, entry, *range_)
+
+async def test_going_back_from_an_emptied_copy_is_refused(tmp_path):
+    async with two_sites(tmp_path) as (east, west):
+        await east.client.write_many([("/top/model", b"good"), ("/top/.hidden", b"")])
+        await mirror(east, west)
+        await take_over(west)
+        await west.client.unlink("/top/model")
+        with pytest.raises(UserError, match="would empty east"):
+            await mirror(west, east)
+        await east.client.write("/top/still-writable", await east.client.read("/top/model"))
+
+
+@pytest.mark.parametrize("is_repeated_without_keep", [False, True])
+async def test_takeover_with_keep_stops_going_back(tmp_path, is_repeated_without_keep):
+    async with two_sites(tmp_path) as (east, west):
+        await east.client.write("/top/model", b"old")
+        await mirror(east, west)
+        await take_over(west)
+        await east.client.write("/top/model", b"the work of weeks")
+        assert await killed(partial(mirror, west, east), is_staged)
+        if is_repeated_without_keep:
+            assert await killed(partial(take_over, east, keeps=True), lambda method, _: method is m.COMPARE_SNAPSHOTS)
+        _, kept = await take_over(east, keeps=not is_repeated_without_keep)
+        assert {one.raw_name for one in await east.client.scandir("/top")} == {b"model", *kept}
+        assert await east.client.read("/top/model") == (b"old" if is_repeated_without_keep else b"the work of weeks")
+        unsent = min(one for one in (await state_of(east))[1] if one.startswith("unsent-"))
+        assert await east.client.read(f"/top/.snapshots/{unsent}/model") == b"the work of weeks"
+        await mirror(east, west)
+        await assert_equal(east, west)
+
+
+async def test_cache_that_becomes_ordinary_has_the_files_of_its_source(tmp_path):
+    async with two_sites(tmp_path) as (east, west):
+        for path in ("/top/first", "/top/second"):
+            await east.client.mkdir(path)
+            await set_cache(east, path, MIB)
+            await east.client.write(f"{path}/file", b"cached")
+        await mirror(east, west)
+        await set_cache(east, "/top/first", 0)
+        await east.client.write("/top/first/large", LARGE)
+        await mirror(east, west)
+        await take_over(west)
+        await set_cache(west, "/top/second", 0)
+        await mirror(west, east)
+        await assert_equal(east, west)
+        for name in ("file", "large"):
+            await west.client.unlink(f"/top/first/{name}")
+        await set_cache(west, "/top/first", MIB)
+        assert (await mirror(west, east)).record.left_out == (b"first",)
+        await assert_equal(east, west)
+
+
+async def test_larger_pass_replaces_a_checkpoint_at_one_instant(tmp_path, monkeypatch):
+    names, versions = [f"/top/last/{name}" for name in ("model", "optimizer", "done")], []
+
+    async def save(paths, data):
+        for path in paths:
+            await east.client.write(path, data)
+
+    async def load(method, request):
+        if method is m.MUTATE:
+            versions.append({await west.client.read(name) for name in names})
+
+    monkeypatch.setattr(switch, "_AT_ONCE", 4)
+    async with two_sites(tmp_path) as (east, west):
+        await east.client.mkdir("/top/last")
+        await save(names, b"1")
+        await mirror(east, west)
+        await save([*(f"/top/sample-{number}" for number in range(3)), *names], b"2")
+        with watched(load):
+            await mirror(east, west)
+        assert {frozenset(one) for one in versions} == {frozenset([b"1"]), frozenset([b"2"])}
+
+
+async def test_file_with_a_path_beyond_path_max_arrives(tmp_path):
+    async def deepest(end, *, makes=False):
+        client = rooted(end.client, (await end.client.stat("/top")).ino)
+        for _ in range(20):
+            if makes:
+                await client.mkdir("d" * 250)
+            client = rooted(client, (await client.stat("d" * 250)).ino)
+        return client
+
+    async with two_sites(tmp_path) as (east, west):
+        await (await deepest(east, makes=True)).write("/small", b"deep")
+        await mirror(east, west)
+        assert await (await deepest(west)).read("/small") == b"deep"
+
+
+async def test_renamed_source_goes_on_under_its_new_path(tmp_path):
+    async with two_sites(tmp_path) as (east, west):
+        await east.client.write("/top/model", LARGE)
+        await mirror(east, west)
+        await east.client.rename("/top", "/new")
+        await east.client.mkdir("/top")
+        with pytest.raises(UserError, match="copy of another mirror"):
+            await mirror(east, west)
+        east = east._replace(address=east.address._replace(path="/new"))
+        assert not (await mirror(east, west)).sent_bytes
+        assert (await state_of(east))[0].path == (await state_of(west))[0].peer_path == b"/new"
+        assert await west.client.read("/top/model") == LARGE
+
+
+async def held_up_until(east, west, failure, remedy):
+    """Passes fail, say so at both sites, and go on after the remedy."""
 
     async def wait_for(condition):
         with trio.fail_after(60):
-            while not condition([(await state_of(end))[0] for end in (east, west)]):
+            while not all(condition(found[0]) for found in [await state_of(end) for end in (east, west)]):
                 await trio.sleep(0.05)
+
+    first = (await state_of(west))[0].moment_ns
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(passes.keep_current, east.address, west.address, Passes().settings)
+        await wait_for(lambda one: failure in one.failure and one.moment_ns == first)
+        await remedy()
+        await wait_for(lambda one: one.moment_ns > first and not one.failure)
+        nursery.cancel_scope.cancel()
+    await assert_equal(east, west)
+
+
+@pytest.mark.parametrize("name", [b"damaged", b"%b/%b/\xffdamaged" % (b"d" * 250, b"d" * 250)], ids=["plain", "odd"])
+async def test_damaged_file_holds_up_passes_until_it_is_removed(tmp_path, monkeypatch, name):
+    read = ClusterTree.read
+
+    def failing(tree, entry, *range_):
+        if entry.path == name:
+            raise OSError(errno.EIO, "no copy is intact")
+        return read(tree, entry, *range_)
 
     monkeypatch.setattr(ClusterTree, "read", failing)
     monkeypatch.setattr(passes, "_RETRY_S_MAX", 0.05)
-    async with two_sites(tmp_path) as (east, west), trio.open_nursery() as nursery:
-        first = (await mirror(east, west)).record.moment_ns
-        await east.client.write_many([("/top/damaged", LARGE), ("/top/sound", LARGE)])
-        nursery.start_soon(passes.keep_current, east.address, west.address, Passes().settings)
-        await wait_for(
-            lambda both: all((one.failure, one.moment_ns) == ("damaged: no copy is intact", first) for one in both)
-        )
-        await east.client.unlink("/top/damaged")
-        await wait_for(lambda both: all(one.moment_ns > first and not one.failure for one in both))
-        nursery.cancel_scope.cancel()
+    async with two_sites(tmp_path) as (east, west):
+        await mirror(east, west)
+        await east.client.makedirs(os.path.dirname(path := b"/top/" + name))
+        await east.client.write_many([(path, LARGE), ("/top/sound", LARGE)])
+        await held_up_until(east, west, "damaged: no copy is intact", partial(east.client.unlink, path))
+
+
+async def test_name_across_a_border_holds_up_passes_until_it_is_back(tmp_path, monkeypatch):
+    monkeypatch.setattr(passes, "_RETRY_S_MAX", 0.05)
+    async with two_sites(tmp_path) as (east, west):
+        files = east.client
+        await files.makedirs("/top/job/run")
+        await files.write("/top/job/run/model", b"model")
+        await mirror(east, west)
+        await set_quota(west, "/top/job", files=100)
+        await files.link("/top/job/run/model", "/top/link")
+        await held_up_until(east, west, "a hard link cannot", partial(files.unlink, "/top/link"))
+        await administer(west.cluster, m.Op.MARK_REALM, MarkRealm((await west.client.stat("/top/job")).ino))
+        await files.rename("/top/job/run", "/top/run")
+        await held_up_until(east, west, "run: a name cannot", partial(files.rename, "/top/run", "/top/job/run"))

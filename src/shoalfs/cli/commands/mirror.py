@@ -74,7 +74,8 @@ def keep_current(
     try:
         trio.run(passes.keep_current, source_at, copy_at, settings)
     except passes.TakenOver:
-        say(f"{copy_at} has taken over, and refuses the passes of {source_at}: to go back, swap the two")
+        remedy = f"to replace the files of {source_at} by its own, swap the two; else see `shoal mirror forget --help`"
+        say(f"{copy_at} has taken over, and refuses these passes: {remedy}")
     raise typer.Exit(TAKEN_OVER)
 
 

@@ -5,7 +5,6 @@ Each step is in the copy's record before it begins, and can be repeated. So any 
 
 import dataclasses
 import errno
-import os
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -20,7 +19,7 @@ from shoalfs.client.mirrors.plan import Plan, is_same
 from shoalfs.client.mirrors.site import Site
 from shoalfs.client.mirrors.staging import Staging
 from shoalfs.client.mirrors.switch import Switch
-from shoalfs.client.transfer.entries import temporary_name
+from shoalfs.client.transfer.entries import is_temporary_name, temporary_name
 from shoalfs.client.transfer.ledger import new_ledger
 from shoalfs.client.transfer.report import Options, Report
 from shoalfs.mds import messages as m
@@ -113,17 +112,16 @@ class Copy:
         """Give the stages of an interrupted pass names that show, and return their paths. They stay closed: neither
         is all there that belongs together, nor do the directories around them have their new rights."""
         await self.save(next=self.new_name())
-        site, kept = self.site, []
-        now, name = await site.take(self.record.id, self.record.next), b"arrived"
-        async for page in site.snapshots.differences(await self._whole(), now):
-            for one in page:
-                if one.old is None and one.new_names[0].name == temporary_name(b"%d" % self.record.next_ns):
-                    stage, shown = one.new_names[0], name + one.new_names[0].name.removeprefix(b".shoal-sync")
-                    await site.client.shared.vfs.rename(
-                        site.client.user, stage.parent, stage.name, stage.parent, shown, 0
-                    )
-                    kept.append(os.path.join(os.path.dirname(stage.path), shown))
-        return kept
+        site, stages = self.site, list[m.Name]()
+        async for page in site.snapshots.differences(
+            await self._whole(), await site.take(self.record.id, self.record.next)
+        ):
+            made = (one.new_names[0] for one in page if not one.old and one.new and one.new.is_dir and not one.new.uid)
+            stages += [one for one in made if is_temporary_name(one.name)]
+        shown = {one.name: one.name.replace(b".shoal-sync", b"arrived") for one in stages}
+        for one in stages:
+            await site.client.shared.vfs.rename(site.client.user, one.parent, one.name, one.parent, shown[one.name], 0)
+        return [b"/".join(shown.get(name, name) for name in one.path.split(b"/")) for one in stages]
 
 
 async def take_over(site: Site, report: Report, on_unsent: OnUnsent, *, keeps: bool) -> tuple[Mirror, list[bytes]]:
@@ -141,6 +139,8 @@ async def take_over(site: Site, report: Report, on_unsent: OnUnsent, *, keeps: b
             )
         copy = Copy(site, record, Options(), report)
         fields = copy.undoing() if record.next_ns and not keeps else {}
+        if keeps and record.undone:  # a return stops where it is, and counts as an interrupted pass
+            fields = {"undone": "", "next_ns": record.since_ns}
         try:
             await copy.save(role=Role.TAKING_OVER, term=record.term + (record.role is Role.COPY), failure="", **fields)
             break
@@ -149,7 +149,7 @@ async def take_over(site: Site, report: Report, on_unsent: OnUnsent, *, keeps: b
                 raise
     await copy.undo(on_unsent)
     kept = await copy.keep_arrived() if copy.record.next_ns else []
-    await copy.save(role=Role.TAKEN_OVER, writer=NO_SESSION, next="", next_ns=0, is_staged=False)
+    await copy.save(role=Role.TAKEN_OVER, writer=NO_SESSION, next="", next_ns=0, is_staged=False, keeps_undone=False)
     return copy.record, kept
 
 

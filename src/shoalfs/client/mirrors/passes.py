@@ -3,7 +3,7 @@
 import errno
 import os
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -12,10 +12,12 @@ from msgspec.structs import replace
 from xxhash import xxh3_64_hexdigest
 
 from shoalfs.base.errors import PosixError, ShoalError, UserError
+from shoalfs.base.ids import InodeId
 from shoalfs.base.snapshot_numbers import original
 from shoalfs.client.mirrors.copy import Copy, OnUnsent, moment_of
 from shoalfs.client.mirrors.site import Address, Site, connected, opened
 from shoalfs.client.mirrors.staging import FileFailed
+from shoalfs.client.transfer.cluster import ClusterTree
 from shoalfs.client.transfer.places import permissions_above
 from shoalfs.client.transfer.report import Options, Report
 from shoalfs.mds import messages as m
@@ -143,13 +145,13 @@ async def _begin(source: Site, target: Site, settings: Settings, report: Report)
             f"sync: {target.address}: a mirror is at another cluster: name the source's with --from-cluster"
         )
     mirror_id = xxh3_64_hexdigest(b"".join(cluster + root.to_bytes(8) for cluster, root in sorted(ends)))[:12]
-    origin = await source.mirrors.get(mirror_id) or _new_record(mirror_id, Role.SOURCE, source, target)
-    record = await target.mirrors.get(mirror_id) or _new_record(mirror_id, Role.COPY, target, source)
+    origin = await _record(mirror_id, Role.SOURCE, source, target)
+    record = await _record(mirror_id, Role.COPY, target, source)
     goes_back = origin.role is Role.TAKEN_OVER and not record.is_read_only and origin.term > record.term
     if record.role in (Role.TAKING_OVER, Role.TAKEN_OVER) and not goes_back:
         raise TakenOver
     if origin.is_read_only or (record.role is Role.SOURCE and not goes_back):
-        remedy = "run `shoal mirror take-over` there first, or swap the two"
+        remedy = "swap the two; or, to go back, run `shoal mirror take-over` there first"
         raise UserError(f"sync: {source.address} is the copy of this mirror, and not its source: {remedy}")
     await _check_place(source, target, is_new=not record.epoch, opens=settings.options.opens)
     copy = Copy(target, record, settings.options, report)
@@ -157,6 +159,9 @@ async def _begin(source: Site, target: Site, settings: Settings, report: Report)
     if goes_back:
         if not (whole := _base(record, origin)) or await target.snapshot(mirror_id, whole) is None:
             raise UserError(f"sync: {_no_base(target).strerror}")
+        if await _looks_empty(source) and not await _looks_empty(target):
+            remedy = "to start again in the old direction, run `shoal mirror forget` at both sites"
+            raise UserError(f"sync: {source.address} is empty, so going back would empty {target.address}: {remedy}")
         copy.record = replace(copy.record, role=Role.COPY, term=origin.term, whole=whole, moment_ns=origin.moment_ns)
         fields |= copy.undoing() | {"keeps_undone": True, "failure": ""}
     try:
@@ -168,9 +173,19 @@ async def _begin(source: Site, target: Site, settings: Settings, report: Report)
     return origin, copy
 
 
-def _new_record(mirror_id: str, role: Role, site: Site, peer: Site) -> Mirror:
-    paths = os.fsencode(site.address.path), os.fsencode(peer.address.path)
-    return Mirror(mirror_id, role, site.root, paths[0], peer.address.name, paths[1])
+async def _record(mirror_id: str, role: Role, site: Site, peer: Site) -> Mirror:
+    """The site's record, or a new one with this role. It has the present paths, because a source may be renamed."""
+    record = await site.mirrors.get(mirror_id) or Mirror(mirror_id, role, site.root, b"", peer.address.name, b"")
+    return replace(record, path=os.fsencode(site.address.path), peer_path=os.fsencode(peer.address.path))
+
+
+async def _looks_empty(site: Site) -> bool:
+    """As after `rm -r *`."""
+    async with aclosing(site.client.scan(site.address.path)) as entries:
+        async for one in entries:
+            if not one.name.startswith("."):
+                return False
+    return True
 
 
 def _base(own: Mirror, other: Mirror) -> str:
@@ -201,13 +216,14 @@ async def _check_place(source: Site, target: Site, *, is_new: bool, opens: bool)
 
 
 async def _is_outdated(source: Site, snapshot: m.Snapshot, path: bytes) -> bool:
-    """Whether a file that fails again and again has been removed or replaced, so that a later snapshot may arrive."""
+    """Whether a file that fails again and again was removed, replaced or cut, or has lost a link: then a later
+    snapshot may arrive."""
     then = await source.tree_of(snapshot).look_up(path)
     try:
-        now = await source.client.stat(os.fsencode(source.address.path) + b"/" + path, follow_symlinks=False)
+        now = await ClusterTree(source.client, source.address.path).look_up(path)
     except FileNotFoundError, NotADirectoryError:
         return True
-    return (now.ino, now.size_bytes < then.size_bytes) != (original(then.ino), False)
+    return now.ino != original(InodeId(then.ino)) or now.size_bytes < then.size_bytes or now.names < then.names
 
 
 async def _note_failure(copy: Site, source: Address, text: str) -> bool:
@@ -222,6 +238,8 @@ async def _note_failure(copy: Site, source: Address, text: str) -> bool:
 
 
 def _text(error: OSError | ShoalError) -> str:
+    """A path is shortened and decoded so that a record keeps the whole text."""
     if isinstance(error, ShoalError) or error.strerror is None:
         return str(error)
-    return f"{os.fsdecode(error.filename)}: {error.strerror}" if error.filename else error.strerror
+    path = os.fsdecode(m.recorded_path(os.fsencode(error.filename or ""))).encode(errors="replace").decode()
+    return f"{path}: {error.strerror}" if path else error.strerror

@@ -74,7 +74,7 @@ class Plan:
             page = [
                 replace(one, old=one.new, new=one.old, old_names=one.new_names, new_names=one.old_names) for one in page
             ]
-        page = [one for one in page if not is_same(one)]
+        page = [part for one in page if not is_same(one) for part in self._parts(one)]
         view = self._new.view if self._new else 0
         named = [(one.new_names[0].path, replace(one.new, ino=shown(view, one.new.ino))) for one in page if one.new]
         entries = iter(await self.source.entries_of(named))
@@ -85,6 +85,13 @@ class Plan:
                 self._add_directory(one, entry)
             else:
                 self._add_file(one, entry)
+
+    def _parts(self, one: m.Difference) -> Sequence[m.Difference]:
+        """A directory that becomes or ceases to be a cache is replaced. A cache of the copy has a limit, and may have
+        files that no snapshot shows."""
+        if one.old and one.new and _mark(one.old, self._old)[0] != _mark(one.new, self._new)[0]:
+            return replace(one, new=None, new_names=()), replace(one, old=None, old_names=())
+        return (one,)
 
     def _add_directory(self, one: m.Difference, entry: Entry | None) -> None:
         old = one.old_names[0].path if one.old_names else None

@@ -32,7 +32,7 @@ _CLOSED: Final = stat.S_IFDIR | stat.S_IRWXU
 
 
 class FileFailed(OSError):
-    """The file ``filename`` of the source has not arrived."""
+    """The file or the moved directory ``filename`` of the source has not arrived."""
 
 
 class NumberedTree(ClusterTree):
@@ -135,7 +135,7 @@ class Staging:
         for entry in failed:
             _sound(entry)
         for page in ledger.postponed("link"):
-            await do_each(target.put_link, self._missing(page), AT_A_TIME)
+            await do_each(partial(_link, target), self._missing(page), AT_A_TIME)
         for page in ledger.unclaimed():  # what a killed run had under a temporary name
             await do_each(target.remove, page, AT_A_TIME)
         news = [one.entry for one in plan.directories.values() if one.old is None and one.entry is not None]
@@ -165,6 +165,11 @@ class Staging:
             await copier.patch(entry, None, b"", ((0, entry.size_bytes),))
         else:
             await copier.patch(entry, self.plan.source if self.plan.is_reversed else self._base, kept.path, kept.ranges)
+
+
+async def _link(target: NumberedTree, entry: Entry) -> None:
+    await for_each(target.put_link, [entry])
+    _sound(entry)
 
 
 def _sound(entry: Entry) -> Entry:

@@ -17,8 +17,7 @@ Each action first looks where its file is, so a switch that was interrupted is s
 import enum
 import errno
 import os
-from collections.abc import Sequence
-from functools import cache
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import batched, chain, count, groupby
 from typing import Final
 
@@ -30,7 +29,7 @@ from shoalfs.client import removal
 from shoalfs.client.client import rooted
 from shoalfs.client.errors import do_each
 from shoalfs.client.mirrors.site import Name
-from shoalfs.client.mirrors.staging import AT_A_TIME, NumberedTree, Staging
+from shoalfs.client.mirrors.staging import AT_A_TIME, FileFailed, NumberedTree, Staging
 from shoalfs.client.transfer.entries import Entry, ancestors, temporary_name
 from shoalfs.client.transfer.report import Report
 from shoalfs.mds import messages as m
@@ -76,7 +75,7 @@ class Switch:
         self._live = NumberedTree(self._site.client, {path: one.ino for path, one in self._directories.items()})
         self._serials = count()
         self._widened = set[bytes]()  # directories that have yet to get rights, or another owner
-        self._scope = cache(self._scope_of)
+        self._scopes = {b"": b"switch "}
 
     async def run(self) -> None:
         olds = [path for path, one in self._directories.items() if one.old is not None]
@@ -84,7 +83,7 @@ class Switch:
         await self._schedule_directories()
         self._schedule_files()
         decode = msgspec.msgpack.Decoder(_Action).decode
-        for page in batched(map(decode, self._plan.ledger.noted_in_order(b"switch ")), _AT_ONCE, strict=False):
+        for page in _pages(map(decode, self._plan.ledger.noted_in_order(b"switch "))):
             for is_rights, same in groupby(page, lambda one: one.rights is not None):
                 actions = list(same)
                 await (self._finish([one.rights or b"" for one in actions]) if is_rights else self._rename(actions))
@@ -97,16 +96,19 @@ class Switch:
 
     # --- the order ---------------------------------------------------------------------------------------------------
 
-    def _scope_of(self, path: bytes) -> bytes:
+    def _scope(self, path: bytes) -> bytes:
         """The beginning of the keys of all actions in a directory."""
+        for one in () if path in self._scopes else reversed((path, *ancestors(path))):
+            if one not in self._scopes:
+                self._scopes[one] = self._scopes[os.path.dirname(one)] + self._own_scope(one)
+        return self._scopes[path]
+
+    def _own_scope(self, path: bytes) -> bytes:
         one = self._directories.get(path)
-        above = self._scope(os.path.dirname(path)) if path else b"switch "
         if one is None or not (one.is_moved or self._is_staged_new(path)):
-            return above
+            return b""
         is_retired = one.old is not None and _is_hidden(path) and not _is_hidden(one.old)
-        return above + self._key(
-            _Turn.RETIRED if is_retired else _Turn.DIRECTORY, one.entry.mtime_ns if one.entry else 0
-        )
+        return self._key(_Turn.RETIRED if is_retired else _Turn.DIRECTORY, one.entry.mtime_ns if one.entry else 0)
 
     def _is_staged_new(self, path: bytes) -> bool:
         return self._directories[path].old is None and self._directories[os.path.dirname(path)].old is not None
@@ -210,7 +212,9 @@ class Switch:
         while some := tuple(steps[:_AT_ONCE]):
             outcomes = (await self._site.client.shared.session.mutate(m.Op.STEPS, m.Steps(some), m.Stepped)).outcomes
             if outcomes[-1].code:
-                raise from_wire(outcomes[-1].code, outcomes[-1].text)
+                error, ino = from_wire(outcomes[-1].code, outcomes[-1].text), steps[len(outcomes) - 1].ino
+                moved = [path for path, one in self._directories.items() if one.is_moved and one.ino == ino]
+                raise FileFailed(errno.EIO, str(error), moved[0]) if moved else error
             steps = steps[len(outcomes) :]
 
     async def _empty(self, stage: Name) -> None:
@@ -219,6 +223,19 @@ class Switch:
 
         report = removal.Report(lambda _: None, fail)
         await removal.remove(rooted(self._site.client, stage[0]), os.fsdecode(stage[1]), report)
+
+
+def _pages(actions: Iterable[_Action]) -> Iterator[list[_Action]]:
+    """What takes effect at one instant. Actions that follow each other in one directory stay together if they can:
+    they may replace the files of one checkpoint."""
+    page = list[_Action]()
+    for _, run in groupby(actions, lambda one: one.name[0]):
+        for some in batched(run, _AT_ONCE, strict=False):
+            if len(page) + len(some) > _AT_ONCE:
+                yield page
+                page = []
+            page += some
+    yield page
 
 
 def _is_hidden(path: bytes) -> bool:

@@ -189,13 +189,22 @@ class ClusterTree(Filesystem):
         paths = [top + b"/" + self.stored(entry.path) for entry in entries]
         contents = await client.read_many(paths)
         found = zip(contents, await client.stat_many(paths, follow_symlinks=self._follows), strict=True)
+        deep = []
         for entry, (data, now) in zip(entries, found, strict=True):
-            if isinstance(data, OSError):
+            if isinstance(data, OSError) and data.errno == errno.ENAMETOOLONG:
+                deep.append(entry)
+            elif isinstance(data, OSError):
                 entry.fail(data)
             elif isinstance(now, OSError) or (len(data), now.mtime_ns) != (entry.size_bytes, entry.mtime_ns):
                 entry.fail(changed_meanwhile())
             else:
                 entry.data = data
+        await for_each(self._load_alone, deep)
+
+    async def _load_alone(self, entry: Entry) -> None:
+        """Name by name, for a path that is longer than a request may be."""
+        async with aclosing(self.read(entry)) as pieces:
+            entry.data = b"".join([bytes(piece) async for piece in pieces])
 
     async def read(self, entry: Entry, start: int = 0, end: int | None = None) -> AsyncGenerator[Buffer]:
         if self._follows:
