@@ -10,6 +10,7 @@ from shoalfs.mds.model.history import coverage, kept_rows, recorder, tracking, v
 from shoalfs.mds.ops.history import index_names
 from shoalfs.mds.query import differences
 from sim.broken import Broken
+from sim.hunt import replacing, searches_for
 from sim.seeds import seeds
 from sim.snapshots import mirror_world, snapshot_world
 
@@ -52,12 +53,22 @@ def test_simulation_finds_injected_bug(bug, monkeypatch):
     pytest.fail(f"no history has ended with {words!r}")
 
 
-@pytest.mark.release
-@pytest.mark.parametrize("forgotten", "IEX")
-def test_simulation_finds_missing_marks(forgotten, monkeypatch):
-    mark = tracking.mark
-    monkeypatch.setattr(
-        tracking, "mark", lambda txn, history, key, mask: chr(key[0]) == forgotten or mark(txn, history, key, mask)
-    )
+def without_marks(table):
+    real = tracking.mark
+
+    def mark(txn, history, key, mask):
+        if chr(key[0]) != table:
+            real(txn, history, key, mask)
+
+    return replacing(tracking, "mark", mark)
+
+
+FORGOTTEN = {f"no marks for rows {table}": without_marks(table) for table in "IEX"}
+
+
+@searches_for(**FORGOTTEN)
+@pytest.mark.parametrize("name", FORGOTTEN)
+def test_simulation_finds_missing_marks(name, monkeypatch):
+    FORGOTTEN[name](monkeypatch)
     with pytest.raises((Broken, DamagedRecord), match=r"wrong|has no name"):
         list(map(mirror_world.run, range(20)))
