@@ -68,7 +68,8 @@ class Site(NamedTuple):
         return taken
 
     def tree_of(self, snapshot: m.Snapshot) -> ClusterTree:
-        tree = ClusterTree(rooted(self.client, shown(snapshot.view, snapshot.root)), "/")
+        self.client.shared.metadata.enter_snapshot(top := shown(snapshot.view, snapshot.root), snapshot.created_ns)
+        tree = ClusterTree(rooted(self.client, top), "/")
         tree.exact = is_of_file
         return tree
 
