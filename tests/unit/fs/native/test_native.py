@@ -66,6 +66,7 @@ def sanitized(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, dict[str,
 
 
 @pytest.mark.long
+@pytest.mark.timeout(1800)  # with the build, over a minute of a slow processor
 def test_requests_and_replies_under_sanitizers(sanitized: tuple[Path, dict[str, str]]):
     library, environment = sanitized
     assert drive(shim_driver, library, **environment) == "passed\n"
