@@ -12,8 +12,9 @@ from shoalfs.base.filesystems import FIRST
 
 _COMMAND: Final = re.compile(
     r"(?<=`)shoal (?:backup|change-log|changes|client (?:allow|list|revoke)|clone|cluster restore|dataset|du|dump|fsck"
-    r"|gc|info|limit|mds (?:leave|transfer-leader)|node counters|pin|pool(?! use)|publish|quota|raft|rebalance status"
-    r"|rm|s3|scratch|scrub|session|snapshot|target(?! add| replace)|tier|top|trash|unpin|warmup)(?: [^`]*)?(?=`)"
+    r"|gc|info|limit|mds (?:leave|transfer-leader)|mirror|node counters|pin|pool(?! use)|publish|quota|raft"
+    r"|rebalance status|rm|s3|scratch|scrub|session|snapshot|target(?! add| replace)|tier|top|trash|unpin|warmup)"
+    r"(?: [^`]*)?(?=`)"
 )
 _OF_DISKS: Final = "shoal target"  # without the option, these cover all filesystems by the numbers of the first
 

@@ -86,6 +86,7 @@ def create(
     what, until = f"snapshot create: {directory} {name}", ""
     if not name.isascii():
         raise UserError(f"snapshot create: {name}: a name has only ASCII letters, digits and _ . + @ -")
+    cluster = cluster.at(typed_paths.read_path(directory))
     try:
         reach, path = find(directory, cluster)
         made = ask(reach, what, lambda snapshots: snapshots.take(path, name))
@@ -113,6 +114,8 @@ def list_(
 ) -> None:
     """List all snapshots, or those that were taken of DIR or above it. Each "keeps" the data that was changed or
     removed after it, and that no later snapshot has. Users see all their own; `versions` shows those of others."""
+    if directory is not None:
+        cluster = cluster.at(typed_paths.read_path(directory))
     try:
         reach, path = (cluster.locate(), None) if directory is None else find(directory, cluster)
         listing = ask(reach, "snapshot list", SnapshotClient.all)
