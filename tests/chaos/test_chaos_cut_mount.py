@@ -19,7 +19,7 @@ from typing import Any
 
 import pytest
 
-from chaos.test_chaos_leases import TTL_S, assert_waited_for_lease
+from chaos.test_chaos_leases import TTL_S
 from harness.cluster import require_fuse, shoal
 from harness.daemons.data_cluster import DataCluster, data_cluster
 from harness.machine.hosts import require_hosts
@@ -104,7 +104,7 @@ def test_mount_cut_off_past_its_lease_serves_nothing_old(cluster: DataCluster):
         began = time.monotonic()
         host.cut(cluster.hosts.client)
         (here / "f").chmod(0o600)
-        assert_waited_for_lease(began)
+        assert time.monotonic() - began > TTL_S / 4, "within its TTL it may come back"
         _change(here)
         # What it had cached and kept is others' by now: it hangs, or fails, or tells what is.
         questions: list[tuple[tuple[str, str], Any]] = [
