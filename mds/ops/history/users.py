@@ -39,7 +39,8 @@ def check_user(txn: ReadTxn, request: m.CreateSnapshot, now_ns: int) -> None:
         text = f"a user can have {rules.count} snapshots in the whole cluster"
         raise PosixError(errno.EMLINK, f"{text}: remove one (`shoal snapshot list`)")
     if len(living) >= m.USER_SNAPSHOTS_MAX:
-        raise PosixError(errno.EMLINK, f"all users together have {m.USER_SNAPSHOTS_MAX} snapshots: tell an operator")
+        limit = f"the cluster has reached its limit of {m.USER_SNAPSHOTS_MAX} user snapshots"
+        raise PosixError(errno.EMLINK, f"{limit}: remove one of yours, or ask an operator to remove some")
     if sum(one.owner == request.owner for one in stored) >= 2 * rules.count:  # the sweep sets the pace of a loop
         raise PosixError(errno.EBUSY, "your removed snapshots are not cleared away yet: try again in a minute")
     charges.check_room(txn, living, request.owner, root, now_ns)

@@ -1,4 +1,4 @@
-"""Tells a user what protects a directory."""
+"""Formats, for `shoal status`, the snapshots, trash, backup and mirrors from which a directory can be restored."""
 
 from typing import Any
 
