@@ -62,8 +62,8 @@ from shoalfs.fs.fuse.root_inode import find_root
 from shoalfs.fs.fuse.user_reports import UserReports
 from shoalfs.fs.fuse.written_pages import WrittenPages
 from shoalfs.fs.handover.closes import KeptCloses
-from shoalfs.fs.handover.journal import JOURNAL_BYTES_MIN, journal_bytes_for
 from shoalfs.fs.handover.succession import ENDED, HELD_BYTES, Inheritance, Mounted, Succession
+from shoalfs.fs.handover.write_recorder import RECORDER_BYTES_MIN, recorder_bytes_for
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.mappings import Mappings
 from shoalfs.fs.meta.open_handles import OpenHandles
@@ -148,11 +148,11 @@ class MountOptions:
         return self.is_held or not (self.table.read_only or MountSettings(self.table).durable_close)
 
     @property
-    def journal_bytes(self) -> int:
+    def recorder_bytes(self) -> int:
         """The memory for copies of written bytes."""
         if not self.is_held:
-            return JOURNAL_BYTES_MIN
-        return journal_bytes_for(processors(), self.memory_bytes or _total_bytes())
+            return RECORDER_BYTES_MIN
+        return recorder_bytes_for(processors(), self.memory_bytes or _total_bytes())
 
     @property
     def budget(self) -> Budget:
@@ -160,7 +160,7 @@ class MountOptions:
             _usual_dirty_bytes() if (given := self.table.dirty_bytes) is None else int(given),
             int(self.table.cache_bytes),
         )
-        outside_bytes = HELD_BYTES + self.journal_bytes if self.has_holder else 0
+        outside_bytes = HELD_BYTES + self.recorder_bytes if self.has_holder else 0
         if self.memory_bytes:
             return budget.under(self.memory_bytes, outside_bytes=outside_bytes)
         lowered = budget.within(max(_total_bytes(), MOUNT_MEMORY_BYTES_MIN), outside_bytes=outside_bytes)
@@ -214,7 +214,7 @@ async def run(
     """
     check_libraries()
     name = f"{socket.gethostname()}:{os.getpid()}"
-    shim, kept = loader.shim, None if inheritance is None else takeover.succeed(inheritance, options.journal_bytes)
+    shim, kept = loader.shim, None if inheritance is None else takeover.succeed(inheritance, options.recorder_bytes)
     held = kept if isinstance(kept, Succession) else None
     if held is not None and not held.programs_go_on and held.steps.is_empty:  # only the session is left to close
         held.inheritance.tell(ENDED)

@@ -42,11 +42,11 @@ def can_resend(init: bytes) -> bool:
     return len(init) >= _UPPER_FLAGS.size and bool(_UPPER_FLAGS.unpack_from(init)[0] & _HAS_RESEND)
 
 
-def succeed(inheritance: Inheritance, journal_bytes: int) -> Succession | KeptCloses:
+def succeed(inheritance: Inheritance, recorder_bytes: int) -> Succession | KeptCloses:
     """Begin the records of this process, with what its predecessor has left."""
     if not (inheritance.programs_go_on or inheritance.takeovers):
         return KeptCloses(inheritance, loader.shim)
-    held = Succession(inheritance, loader.shim, loader.shim, journal_bytes)
+    held = Succession(inheritance, loader.shim, loader.shim, recorder_bytes)
     loader.shim.keep_opens(held.handles.natively.memory)
     return held
 

@@ -14,10 +14,10 @@ import msgspec
 from shoalfs.base.ids import InodeId
 from shoalfs.fs.handover.files import KeptFiles
 from shoalfs.fs.handover.handles import OPENS_BYTES, OpenFile
-from shoalfs.fs.handover.journal import DATED, RESIZED, Entry
 from shoalfs.fs.handover.records import Records, Table
 from shoalfs.fs.handover.requests import APPEND
 from shoalfs.fs.handover.steps import KeptSteps
+from shoalfs.fs.handover.write_recorder import DATED, RESIZED, Entry
 from shoalfs.fs.meta.new_inodes import empty_file
 from shoalfs.fs.meta.step_records import BufferedRecords, RecordedFile, RecordedStep
 from shoalfs.fs.native.interface import Buffered, BufferedCopies
@@ -83,13 +83,13 @@ class KeptBuffered(KeptGrants):
 
     def __init__(self, records: Records, files: KeptFiles, native: BufferedCopies, fd: int, first_handle: int) -> None:
         super().__init__(records, native, fd, first_handle)
-        self.closed_bytes_max = files.journal.size_bytes * 5 // 8  # the rest is for what the extension hands over
+        self.closed_bytes_max = files.recorder.size_bytes * 5 // 8  # the rest is for what the extension hands over
         self._committed_unopened: list[InodeId] = []
         self._files = files
 
     @property
     def has_room(self) -> bool:
-        return self._files.journal.has_room
+        return self._files.recorder.has_room
 
     def filled(self, buffered: Buffered, inode: m.Inode) -> None:
         if buffered.data or buffered.hole_end_bytes:
@@ -99,7 +99,7 @@ class KeptBuffered(KeptGrants):
             if inode.mtime_ns != buffered.written_ns:
                 entries.append(Entry(inode.ino, DATED, 0, inode.mtime_ns))
             self._files.unsynced.put(inode.ino, inode)
-            self._files.journal.add_accepted(buffered.data, *entries)
+            self._files.recorder.add_accepted(buffered.data, *entries)
 
     def opened(self, buffered: Buffered, inode: m.Inode, unique: int = 0) -> None:
         access, appends = buffered.flags & os.O_ACCMODE, bool(buffered.flags & os.O_APPEND)
@@ -110,11 +110,11 @@ class KeptBuffered(KeptGrants):
         self._committed_unopened.append(ino)
 
     def before_commit(self) -> None:
-        """Remove the records of committed, unopened files. Their room in the journal must not be free any earlier."""
+        """Remove the records of committed, unopened files. Their room in the recorder must not be free any earlier."""
         if self._committed_unopened:
             with self._records.together():
                 for ino in self._committed_unopened:
-                    self._files.journal.remove(ino)
+                    self._files.recorder.remove(ino)
                     self._files.unsynced.remove(ino)
             self._committed_unopened.clear()
 

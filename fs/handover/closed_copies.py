@@ -1,7 +1,7 @@
 """ClosedCopies: the content of each file whose close has returned before its commit, outside of the process.
 
-Unlike the journal (`fs/handover/journal.py`), this is written once, at the close. So writes to open files cost nothing,
-and a successor never commits a file in part. It moves what is left here into its journal.
+Unlike the recorder (`fs/handover/write_recorder.py`), this is written once, at the close. So writes to open files
+cost nothing, and a successor never commits a file in part. It moves what is left here into its recorder.
 
 The memory is filled **segment** by segment, and a segment is used again when no file has bytes in it. Files are
 committed in the order of their closes, so that happens soon. Space is free only after the removal of its row is
@@ -19,12 +19,12 @@ import msgspec
 from shoalfs.base.buffers import Buffer
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import MIB
-from shoalfs.fs.handover.journal import DATED, RESIZED, TRUNCATED, Entry
 from shoalfs.fs.handover.records import Records, Table
+from shoalfs.fs.handover.write_recorder import DATED, RESIZED, TRUNCATED, Entry
 from shoalfs.mds.messages import Inode
 
 SEGMENT_BYTES: Final = 2 * MIB  # more than the extension buffers of a file; the close of a larger change waits
-RUNS_MAX: Final = 16_384  # beyond the first of each file; each takes a page or more of the journal of a successor
+RUNS_MAX: Final = 16_384  # beyond the first of each file; each takes a page or more of the recorder of a successor
 _START_BYTES: Final = 1 << 30  # the beginning of the memfd is for `fs/handover/buffered.py`
 
 
@@ -126,7 +126,7 @@ class ClosedCopies:
             os.ftruncate(self._fd, _START_BYTES)
 
     def take_left(self, queued: Collection[InodeId]) -> Iterator[tuple[Inode, list[tuple[Entry, bytes]]]]:
-        """Remove the copies of a predecessor, and yield each with the entries for a journal.
+        """Remove the copies of a predecessor, and yield each with the entries for a recorder.
 
         Only those of ``queued`` files count: the others are committed, and may have changed since.
         """

@@ -1,7 +1,7 @@
 """KeptFiles: the files of a mount with all that a successor must know of their bytes.
 
-It records the written bytes (`fs/handover/journal.py`), and whether bytes were lost, which has to be reported to the
-file's programs.
+It records the written bytes (`fs/handover/write_recorder.py`), and whether bytes were lost, which has to be reported
+to the file's programs.
 
 Appended bytes are recorded with the offset that they have under the write lease. A successor writes them there, so it
 need not know whether their commit has landed; and so does this process if that commit gets no reply.
@@ -20,8 +20,8 @@ from shoalfs.fs.data.file_data import FileData, Services
 from shoalfs.fs.data.file_table import FileTable
 from shoalfs.fs.handover import requests
 from shoalfs.fs.handover.handles import KeptHandles, Loss
-from shoalfs.fs.handover.journal import DATED, RESIZED, TRUNCATED, Entry, Journal
 from shoalfs.fs.handover.records import Records, Table
+from shoalfs.fs.handover.write_recorder import DATED, RESIZED, TRUNCATED, Entry, WriteRecorder
 from shoalfs.fs.meta.core import Core
 from shoalfs.mds.messages import Inode, SetAttr
 
@@ -29,13 +29,15 @@ from shoalfs.mds.messages import Inode, SetAttr
 class KeptFiles:
     """What the files share. It is the :class:`~shoalfs.fs.vfs.write_gathering.SecondCopy` of their mount."""
 
-    def __init__(self, records: Records, journal: Journal, ledger: requests.Requests, handles: KeptHandles) -> None:
-        self.unsynced = Table[InodeId, Inode](records, "unsynced", InodeId, Inode)  # has all files of the journal, too
-        self.journal = journal
+    def __init__(
+        self, records: Records, recorder: WriteRecorder, ledger: requests.Requests, handles: KeptHandles
+    ) -> None:
+        self.unsynced = Table[InodeId, Inode](records, "unsynced", InodeId, Inode)  # has all files of the recorder, too
+        self.recorder = recorder
         self.ledger = ledger
         self.handles = handles
-        self.share, self.gathered = journal.share, journal.gathered
-        self.expected: set[KeptFile] = set()  # the files that may have slots in the journal
+        self.share, self.gathered = recorder.share, recorder.gathered
+        self.expected: set[KeptFile] = set()  # the files that may have slots in the recorder
 
     def expect(self, file: FileData) -> None:
         assert isinstance(file, KeptFile)
@@ -45,7 +47,7 @@ class KeptFiles:
             self.unsynced.commit()
 
     def returned(self) -> None:
-        self.journal.returned()
+        self.recorder.returned()
         while self.expected:
             self.expected.pop().update_records()
 
@@ -71,9 +73,9 @@ class KeptFile(FileData):
         super().__init__(services, inode)
         self._kept = kept
         self._core = core
-        self._room_bytes = kept.journal.size_bytes
+        self._room_bytes = kept.recorder.size_bytes
         self._is_recorded = False  # whether the file is recorded as unsynced
-        self._dated_ns = 0  # the time in its last entry of the journal
+        self._dated_ns = 0  # the time in its last entry of the recorder
         self.is_outdated = False  # its attributes may be those of a record, whatever is leased
 
     def restore(self) -> None:
@@ -86,7 +88,7 @@ class KeptFile(FileData):
 
     def _write_again(self) -> None:
         self._core.drain(self.ino)
-        entries = list(self._kept.journal.read(self.ino))
+        entries = list(self._kept.recorder.read(self.ino))
         for entry, data in entries:
             if entry.offset_bytes == TRUNCATED:
                 super()._truncate_later(entry.written_ns)
@@ -105,7 +107,7 @@ class KeptFile(FileData):
         self, offset_bytes: int, data: Buffer, written_ns: int, *, is_given: bool = False, is_kept: bool = True
     ) -> None:
         if self.is_gathered and not is_given:
-            self._core.drain(self.ino)  # the gathered writes come first in the journal, so they must here too
+            self._core.drain(self.ino)  # the gathered writes come first in the recorder, so they must here too
         super()._put(offset_bytes, data, written_ns, is_given=is_given, is_kept=is_kept)
 
     def _wrote(self, written_ns: int, *, is_kept: bool = True) -> None:
@@ -115,7 +117,7 @@ class KeptFile(FileData):
     def attributes_set(self, inode: Inode, *, mtime: bool) -> Inode:
         if mtime and self.is_dirty and inode.mtime_ns != self._dated_ns:
             self._dated_ns = inode.mtime_ns
-            self._kept.journal.record(Entry(self.ino, DATED, 0, inode.mtime_ns))
+            self._kept.recorder.record(Entry(self.ino, DATED, 0, inode.mtime_ns))
         return super().attributes_set(inode, mtime=mtime)
 
     async def read(self, offset_bytes: int, size_bytes: int) -> Buffer:
@@ -125,22 +127,22 @@ class KeptFile(FileData):
         return await super().read(offset_bytes, size_bytes)
 
     async def write(self, offset_bytes: int, data: Buffer, *, is_kept: bool = True) -> int:
-        """Accept a write, and copy it into the journal.
+        """Accept a write, and copy it into the recorder.
 
         Without ``is_kept`` the caller commits the bytes before it replies. They are recorded only if they may lie over
         recorded ones.
         """
         count = await super().write(offset_bytes, data, is_kept=is_kept)
         kept = self._kept
-        if self.kept and not kept.journal.add(self.ino, offset_bytes, data, self._times.last_ns):
+        if self.kept and not kept.recorder.add(self.ino, offset_bytes, data, self._times.last_ns):
             await self.flush(durable=False)
         return count
 
     def resize_in_memory(self, size_bytes: int) -> bool:
-        journal = self._kept.journal
-        if not journal.has_room or not super().resize_in_memory(size_bytes):
+        recorder = self._kept.recorder
+        if not recorder.has_room or not super().resize_in_memory(size_bytes):
             return False
-        journal.record(Entry(self.ino, RESIZED - size_bytes, 0, self._times.last_ns))
+        recorder.record(Entry(self.ino, RESIZED - size_bytes, 0, self._times.last_ns))
         return True
 
     def promise(self, end_bytes: int) -> None:
@@ -149,14 +151,14 @@ class KeptFile(FileData):
         super().promise(end_bytes)
 
     def append_in_memory(self, data: Buffer, *, is_new: bool = False) -> bool:
-        ledger, journal = self._kept.ledger, self._kept.journal
-        if ledger.was_applied(requests.APPEND) or not journal.copy(data):
+        ledger, recorder = self._kept.ledger, self._kept.recorder
+        if ledger.was_applied(requests.APPEND) or not recorder.copy(data):
             return False
         offset_bytes = self.size_bytes
         if not super().append_in_memory(data, is_new=is_new):
             return False
         ledger.applied(requests.APPEND, b"")
-        journal.record(Entry(self.ino, offset_bytes, len(data), self._times.last_ns))
+        recorder.record(Entry(self.ino, offset_bytes, len(data), self._times.last_ns))
         return True
 
     async def append(self, data: Buffer) -> int:
@@ -177,10 +179,10 @@ class KeptFile(FileData):
             raise SessionGone
 
     async def flush(self, *, durable: bool) -> None:
-        before = self._kept.journal.mark()
+        before = self._kept.recorder.mark()
         with requests.outside_request():  # a truncation is a SETATTR, as the chmod that commits it
             await super().flush(durable=durable)
-        self._kept.journal.remove(self.ino, before)
+        self._kept.recorder.remove(self.ino, before)
 
     async def setattr(self, request: SetAttr, *, may_wait: bool = False) -> Inode:
         """A successor must not commit bytes that the truncation has cut off, so they are committed before it."""
@@ -195,10 +197,10 @@ class KeptFile(FileData):
 
     def _truncate_later(self, at_ns: int) -> None:
         super()._truncate_later(at_ns)
-        self._kept.journal.record(Entry(self.ino, TRUNCATED, 0, at_ns))
+        self._kept.recorder.record(Entry(self.ino, TRUNCATED, 0, at_ns))
 
     def _cut(self, size_bytes: int) -> None:
-        self._kept.journal.cut(self.ino, size_bytes)
+        self._kept.recorder.cut(self.ino, size_bytes)
         super()._cut(size_bytes)
 
     def lose(self, error: ShoalError) -> None:
@@ -220,7 +222,7 @@ class KeptFile(FileData):
         """Follows every change of what is uncommitted."""
         kept = self._kept
         if not self.is_dirty:
-            kept.journal.remove(self.ino)
+            kept.recorder.remove(self.ino)
         if (self.is_dirty or self in kept.expected) == self._is_recorded:
             return
         self._is_recorded = not self._is_recorded
@@ -228,7 +230,7 @@ class KeptFile(FileData):
             kept.unsynced.remove(self.ino)
             return
         kept.unsynced.put(self.ino, self.committed_inode)
-        if not self.is_dirty:  # otherwise with the entry of the journal, or before the commit leaves
+        if not self.is_dirty:  # otherwise with the entry of the recorder, or before the commit leaves
             kept.unsynced.commit()
 
 

@@ -35,13 +35,13 @@ from shoalfs.fs.handover.buffered import KeptBuffered
 from shoalfs.fs.handover.closed_copies import ClosedCopies
 from shoalfs.fs.handover.files import KeptFile, KeptFiles, lost_before
 from shoalfs.fs.handover.handles import KeptHandles, Loss, first_number
-from shoalfs.fs.handover.journal import JOURNAL_BYTES_MIN, Journal
-from shoalfs.fs.handover.journal_room import JournalRoom
 from shoalfs.fs.handover.locks import KeptLocks
 from shoalfs.fs.handover.losses import KeptLosses
+from shoalfs.fs.handover.recorder_room import RecorderRoom
 from shoalfs.fs.handover.records import Records, Table
 from shoalfs.fs.handover.requests import RESENT, Requests
 from shoalfs.fs.handover.steps import KeptSteps
+from shoalfs.fs.handover.write_recorder import RECORDER_BYTES_MIN, WriteRecorder
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.new_inodes import with_attributes
 from shoalfs.fs.meta.open_handles import OPENED_NATIVELY, FileHandle
@@ -59,7 +59,7 @@ log = logging.getLogger("shoal.fs.handover")
 BEGAN: Final = b"began"
 ENDED: Final = b"ended"
 FAULT: Final = 70  # EX_SOFTWARE: the exit code of a process that leaves its mount to a successor because of a fault
-# Memory beside the journal: the records, and the pages of the holder that a server has copied.
+# Memory beside the recorder: the records, and the pages of the holder that a server has copied.
 HELD_BYTES: Final = 32 * MIB
 _RESENT_WITHIN_S: Final = 60.0  # requests that come again are the first in the kernel's queue
 _GIVE_BACK_S: Final = 10.0
@@ -75,7 +75,7 @@ class Memory(NamedTuple):
     """The memfds of a mount."""
 
     records: int
-    journal: int
+    recorder: int
     opens: int
 
     @classmethod
@@ -123,7 +123,7 @@ class Succession(Handover):
         inheritance: Inheritance,
         native: Tables,
         copies: BufferedCopies | None = None,
-        journal_bytes: int = JOURNAL_BYTES_MIN,
+        recorder_bytes: int = RECORDER_BYTES_MIN,
     ) -> None:
         self.programs_go_on = inheritance.programs_go_on
         self.last_directory_handle = first_number(inheritance.takeovers)
@@ -132,8 +132,8 @@ class Succession(Handover):
         self._records = records = Records(inheritance.memory.records, self._committed)
         self.requests = Requests(records)
         self.handles = KeptHandles(native, records, inheritance.memory.opens, inheritance.takeovers)
-        journal = Journal(records, inheritance.memory.journal, journal_bytes)
-        self.files = KeptFiles(records, journal, self.requests, self.handles)
+        recorder = WriteRecorder(records, inheritance.memory.recorder, recorder_bytes)
+        self.files = KeptFiles(records, recorder, self.requests, self.handles)
         self._mounts = Table[int, Mounted](records, "mount", int, Mounted)
         self.keeps_names = Table[int, bool](records, "keeps names", int, bool)  # see `fs/fuse/name_caching.py`
         self.fenced_jobs = Table[int, list[tuple[int, str]]](records, "jobs", int, list[tuple[int, str]])  # one row
@@ -154,13 +154,13 @@ class Succession(Handover):
         self._nursery: trio.Nursery
 
     def _take_closed(self) -> None:
-        """Put the copies of closed files into the journal, as if their writes had been recorded."""
+        """Put the copies of closed files into the recorder, as if their writes had been recorded."""
         copies = ClosedCopies(self._records, self.inheritance.memory.opens)
         with self._records.together():
             for inode, entries in copies.take_left(self.steps.closed_files()):
                 for entry, data in entries:
                     self.files.unsynced.put(inode.ino, inode)
-                    self.files.journal.add_accepted(data, entry)
+                    self.files.recorder.add_accepted(data, entry)
         self._records.commit()
 
     def _committed(self) -> None:
@@ -221,13 +221,13 @@ class Succession(Handover):
 
     def restore(self, parts: Parts, nursery: trio.Nursery) -> FileLocks:
         """Step 2; step 5 runs in ``nursery``. Returns the locks of the mount."""
-        core, handles, journal = parts.core, self.handles, self.files.journal
+        core, handles, recorder = parts.core, self.handles, self.files.recorder
         self._parts, self._table, self._nursery = parts, core.files, nursery
         for ino in handles.watched:  # first, because the recorded attributes do not say what the kernel has
             core.changing.recalled(ino, None)
         self.files.restore(core.files)
         self._restore_handles(core.kernel)
-        self._inherited = list({*handles.open_inodes(), *journal.inodes})
+        self._inherited = list({*handles.open_inodes(), *recorder.inodes})
         for ino in self._inherited:
             handles.hold(ino)
         locks = KeptLocks(handles.locks, core.session.locks, parts.vfs.files)
@@ -244,10 +244,10 @@ class Succession(Handover):
             self.requests.loss_handled()
         self._records.commit()
         self.requests.restored.set()
-        nursery.start_soon(JournalRoom(journal, core.files.find).run)
+        nursery.start_soon(RecorderRoom(recorder, core.files.find).run)
         nursery.start_soon(self._give_memory_back)
         if self.mounted is not None:
-            log.info("took over %d open files and %d written bytes", len(self._inherited), journal.used_bytes)
+            log.info("took over %d open files and %d written bytes", len(self._inherited), recorder.used_bytes)
             nursery.start_soon(self._finish)
         return locks.file_locks
 
@@ -280,8 +280,8 @@ class Succession(Handover):
 
     def _restore_steps(self) -> None:
         """The extension's writes have not removed the recorded times of pending files."""
-        journal, pending = self.files.journal, self._parts.pending
-        pending.inherit(left := self.steps.take(journal.inodes))
+        recorder, pending = self.files.recorder, self._parts.pending
+        pending.inherit(left := self.steps.take(recorder.inodes))
         for file in (entry.request for entry in left.entries if isinstance(entry, RecordedFile)):
             if (given := file.attributes) is not None and (data := self._table.find(file.ino)) is not None:
                 # Its handle was recorded before these were set, and the commit takes the times that it shows.
@@ -289,7 +289,7 @@ class Succession(Handover):
                 data.attributes_set(with_attributes(data.committed_inode, kept, 0), mtime=False)
             if given is None or given.mtime_ns is None:
                 continue
-            if journal.is_written_since(file.ino, given.mtime_ns, given.ctime_ns):
+            if recorder.is_written_since(file.ino, given.mtime_ns, given.ctime_ns):
                 pending.written(file.ino)
 
     def _restore_losses(self) -> None:
@@ -315,7 +315,7 @@ class Succession(Handover):
     async def _give_memory_back(self) -> None:
         while True:
             await trio.sleep(_GIVE_BACK_S)
-            self.files.journal.give_back()
+            self.files.recorder.give_back()
 
     async def _finish(self) -> None:
         numbers = count(_OWN_NUMBERS)

@@ -39,9 +39,9 @@ from shoalfs.base.errors import ShoalError, UserError
 from shoalfs.base.versions import OLDEST_RELEASE
 from shoalfs.fs.fuse.binding import loader
 from shoalfs.fs.fuse.kernel_cache import refuse_requests, resend_requests
-from shoalfs.fs.handover.journal import Journal
 from shoalfs.fs.handover.records import FORMAT, OLDEST_FORMAT, Records
 from shoalfs.fs.handover.succession import BEGAN, ENDED, Inheritance, Memory
+from shoalfs.fs.handover.write_recorder import WriteRecorder
 from shoalfs.fs.holder import status
 from shoalfs.fs.holder.restart_policy import RestartPolicy
 from shoalfs.fs.holder.server import GAVE_WAY, GIVE_WAY, NOTICE, Server, ViaHolder
@@ -332,7 +332,7 @@ class _Holder:
                 resend_requests(self._device)
                 refuse_requests(self._device)
             time.sleep(0.01)
-        lost_bytes = Journal(Records(self._memory.records), self._memory.journal).used_bytes
+        lost_bytes = WriteRecorder(Records(self._memory.records), self._memory.recorder).used_bytes
         lost = f", and {lost_bytes} written bytes are lost" if lost_bytes else ""
         unmounting.note_loss(self._session_file_path, unmounting.MAY_BE_LOST)
         raise ShoalError(f"mount: {self._point}: {why}: the mount is dead{lost}: read the log, then mount it again")

@@ -395,7 +395,7 @@ class Gathering(Protocol):
         take_writes(ends). An exception of either ends the process. ``wake``: an eventfd, or -1."""
 
     def record_writes(self, memory: mmap, size_bytes: int, entry_bytes_min: int, position: int, /) -> None:
-        """Before its reply, record each write in this journal, from ``position`` on. There must be no permit."""
+        """Before its reply, record each write in this recorder, from ``position`` on. There must be no permit."""
 
     def permit_writes(
         self, handle: int, node: int, start: int, end: int, window_bytes: int, bytes_max: int, bytes_due: int, /
@@ -411,7 +411,7 @@ class Gathering(Protocol):
         """Hand the gathered writes over to Python.
 
         Returns the handle, offset, bytes, number of writes and time of each run, in order, and where they end in the
-        journal. Bytes that came in small writes are in a bytearray. ``ends``: all permits end.
+        recorder. Bytes that came in small writes are in a bytearray. ``ends``: all permits end.
         """
 
 

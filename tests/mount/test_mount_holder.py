@@ -162,7 +162,7 @@ def test_a_write_that_comes_again_has_its_own_flags(held: Held, mnt: Path, switc
 @pytest.mark.essential
 def test_uncommitted_bytes_survive_and_other_mounts_get_them(held: Held, mnt: Path, opened):
     small, large, data = opened(held.point / "small"), opened(held.point / "large"), os.urandom(40 * MIB)
-    os.write(large, data)  # more than the journal holds
+    os.write(large, data)  # more than the recorder holds
     os.write(small, b"old old")
     os.pwrite(small, b"new", 0)
     held.kill()

@@ -50,7 +50,7 @@ SHARED = {
     "mds.messages.reads": "FETCHED=Fetched DIR_ENTRY=DirEntry",
     "mds.messages.records": "INODE=Inode EXTENT=Extent STORAGE=Storage",
     "mds.model.access.ids": "ALL_READ",
-    "fs.handover.journal": "JOURNAL_SLOTS_AT JOURNAL_ENTRIES_MAX",
+    "fs.handover.write_recorder": "RECORDER_SLOTS_AT RECORDER_ENTRIES_MAX",
     "fs.vfs.write_gathering": "GATHERED_HANDLES_MAX",
     "mds.query.listings": "LISTED_ENTRY_BYTES=_ENTRY_BYTES",
     "mds.readers.native": """METHOD_READER_LOOKUP=READER_LOOKUP METHOD_READER_LIST=READER_LIST

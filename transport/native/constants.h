@@ -203,9 +203,9 @@
 /* mds/model/access/ids.py */
 #define ALL_READ 292
 
-/* fs/handover/journal.py */
-#define JOURNAL_SLOTS_AT 536870912
-#define JOURNAL_ENTRIES_MAX 8192
+/* fs/handover/write_recorder.py */
+#define RECORDER_SLOTS_AT 536870912
+#define RECORDER_ENTRIES_MAX 8192
 
 /* fs/vfs/write_gathering.py */
 #define GATHERED_HANDLES_MAX 32

@@ -65,8 +65,8 @@ struct request {
 
     struct gathered {
         char *to; /* gets the bytes of a WRITE; NULL: the rest is unused */
-        char *journal;
-        struct journal_slot *slot; /* NULL: there is no holder */
+        char *recorder;
+        struct recorder_slot *slot; /* NULL: there is no holder */
         unsigned turn;
         int wake;
     } gathered;

@@ -114,7 +114,7 @@ static bool reserve(struct gathering *gathering, struct request *request, const 
     assert_held(&gathering->lock);
     if (!permit || !covers(permit, node, asked) || is_full(gathering))
         return false;
-    if (!journal_has_room(&gathering->journal, asked->size) || !(run = run_for(gathering, node, asked, permit)))
+    if (!recorder_has_room(&gathering->recorder, asked->size) || !(run = run_for(gathering, node, asked, permit)))
         return false;
     request->gathered = (struct gathered){.to = run->data + run->size, .turn = gathering->turn, .wake = -1};
     run->size += asked->size;
@@ -122,8 +122,8 @@ static bool reserve(struct gathering *gathering, struct request *request, const 
         run->slab->used_bytes += asked->size; /* only the last run of a slab can grow */
     run->writes++;
     run->written_ns = present_ns();
-    request->gathered.slot = journal_reserve(&gathering->journal, node, asked->offset, asked->size, run->written_ns);
-    request->gathered.journal = gathering->journal.memory.buf;
+    request->gathered.slot = recorder_reserve(&gathering->recorder, node, asked->offset, asked->size, run->written_ns);
+    request->gathered.recorder = gathering->recorder.memory.buf;
     gathering->bytes += asked->size;
     gathering->copies[gathering->turn]++;
     if (!gathering->has_woken &&
@@ -162,7 +162,7 @@ void gathering_record(const struct request *request)
 
     if (!gathered->to || !gathered->slot)
         return;
-    copy_bytes(request, gathered->journal + gathered->slot->position);
+    copy_bytes(request, gathered->recorder + gathered->slot->position);
     gathered->slot->length = request->reply.write.size;
 }
 
@@ -243,8 +243,8 @@ void gathering_end(struct gathering *gathering)
     gathering->bytes = 0;
     gathering->wake = -1;
     gathering->has_woken = false;
-    PyBuffer_Release(&gathering->journal.memory);
-    gathering->journal = (struct journal){0};
+    PyBuffer_Release(&gathering->recorder.memory);
+    gathering->recorder = (struct recorder){0};
     Py_CLEAR(gathering->ask);
     Py_CLEAR(gathering->take);
 }
@@ -270,22 +270,22 @@ static PyObject *on_writes(PyObject *module, PyObject *args)
 static PyObject *record_writes(PyObject *module, PyObject *args)
 {
     struct gathering *gathering = &session_of(module)->gathering;
-    Py_buffer before = gathering->journal.memory;
-    struct journal journal;
+    Py_buffer before = gathering->recorder.memory;
+    struct recorder recorder;
     unsigned size, entry_min, position;
 
-    if (!PyArg_ParseTuple(args, "w*III", &journal.memory, &size, &entry_min, &position))
+    if (!PyArg_ParseTuple(args, "w*III", &recorder.memory, &size, &entry_min, &position))
         return NULL;
-    journal.size = size;
-    journal.entry_min = entry_min;
-    journal.position = position;
-    if (gathering->permit_count || size > JOURNAL_SLOTS_AT || !entry_min || size / entry_min > JOURNAL_ENTRIES_MAX ||
-        (size_t)journal.memory.len < JOURNAL_SLOTS_AT + JOURNAL_ENTRIES_MAX * sizeof(struct journal_slot)) {
-        PyBuffer_Release(&journal.memory);
-        return PyErr_Format(PyExc_ValueError, "a journal needs room for its slots, and precedes the permits");
+    recorder.size = size;
+    recorder.entry_min = entry_min;
+    recorder.position = position;
+    if (gathering->permit_count || size > RECORDER_SLOTS_AT || !entry_min || size / entry_min > RECORDER_ENTRIES_MAX ||
+        (size_t)recorder.memory.len < RECORDER_SLOTS_AT + RECORDER_ENTRIES_MAX * sizeof(struct recorder_slot)) {
+        PyBuffer_Release(&recorder.memory);
+        return PyErr_Format(PyExc_ValueError, "a recorder needs room for its slots, and precedes the permits");
     }
     mutex_lock(&gathering->lock);
-    gathering->journal = journal;
+    gathering->recorder = recorder;
     mutex_unlock(&gathering->lock);
     PyBuffer_Release(&before);
     Py_RETURN_NONE;
@@ -327,7 +327,7 @@ static PyObject *take_writes(PyObject *module, PyObject *ends)
 
     mutex_lock(&gathering->lock);
     count = gathering->run_count;
-    position = gathering->journal.position;
+    position = gathering->recorder.position;
     memcpy(runs, gathering->runs, count * sizeof *runs);
     gathering->run_count = 0;
     gathering->bytes = 0;

@@ -5,7 +5,7 @@
 
 #include "transport/native/constants.h"
 #include "transport/native/threads.h"
-#include "write/journal.h"
+#include "write/recorder.h"
 #include "write/runs.h"
 
 #define GATHERED_RUNS_MAX 256
@@ -30,5 +30,5 @@ struct gathering {
     int wake; /* an eventfd; -1: none */
     bool has_woken;
     unsigned turn, copies[2]; /* copies under way: [turn] into these runs, the others into those that Python takes */
-    struct journal journal;
+    struct recorder recorder;
 };

@@ -16,8 +16,8 @@ from itertools import batched
 from harness.native.engine_checks import until
 from harness.native.shim_driver_creates import FORGET, FSYNC, WRITE, write_body
 from harness.native.shim_session import FOREVER_S, GETATTR, LOOKUP, Buf, attributes, begun, load
-from shoalfs.fs.handover.journal import Journal
 from shoalfs.fs.handover.records import Records
+from shoalfs.fs.handover.write_recorder import WriteRecorder
 from shoalfs.process import system
 
 _MADV_PAGEOUT = 21
@@ -36,7 +36,7 @@ class Writer:
         self.runs: list[tuple] = []
         self._uniques = itertools.count(100, 2)
         self.due = os.eventfd(0, os.EFD_NONBLOCK)
-        self.journal: Journal | None = None
+        self.recorder: WriteRecorder | None = None
         shim.on_writes(self._ask, self.take, self.due)
 
     def _ask(self, handle, offset, size, is_full):
@@ -52,8 +52,8 @@ class Writer:
     def take(self, ends):
         runs, position = self.shim.take_writes(ends)
         self.runs += [(handle, offset, bytes(data), writes) for handle, offset, data, writes, _ in runs]
-        if self.journal is not None:
-            self.journal.gathered(position)
+        if self.recorder is not None:
+            self.recorder.gathered(position)
 
     def end(self):
         self.take(True)
@@ -210,11 +210,11 @@ def check_against_receivers(shim, session, rounds: int) -> None:
     """Python takes each acknowledged write whole and in order, and a successor finds those that it has not taken."""
     rng, writer, handles = random.Random(7), Writer(shim, session), (2, 4, 6, 8)
     writer.ranges, writer.bytes_max = dict.fromkeys(handles, EVERYTHING), 1 << 30
-    records, memory, natively = Records(system.memory_file("records")), system.memory_file("journal"), 0
+    records, memory, natively = Records(system.memory_file("records")), system.memory_file("recorder"), 0
     shim.use_threads(4)
     for _ in range(rounds):
-        writer.journal = Journal(records, memory, 4 << 20)
-        shim.record_writes(*writer.journal.share(writer.end))
+        writer.recorder = WriteRecorder(records, memory, 4 << 20)
+        shim.record_writes(*writer.recorder.share(writer.end))
         written = {handle: bytearray(1 << 18) for handle in handles}
         for handle in handles:
             writer.permit(handle)
@@ -232,8 +232,8 @@ def check_against_receivers(shim, session, rounds: int) -> None:
             if step == 7:
                 writer.take(False)
                 assert sum(run[3] for run in writer.runs) == 8 * len(handles)
-        successor = Journal(records, memory, 4 << 20)
-        writer.journal = None
+        successor = WriteRecorder(records, memory, 4 << 20)
+        writer.recorder = None
         writer.end()
         taken, found = ({handle: bytearray(1 << 18) for handle in handles} for _ in range(2))
         for handle, offset, data, _ in writer.taken():
@@ -246,7 +246,7 @@ def check_against_receivers(shim, session, rounds: int) -> None:
         assert found == written
     _check_refused_writes(shim, session)
     shim.pause_threads()
-    shim.record_writes(*Journal(records, memory, 4 << 20).share(writer.end)[:3], (4 << 20) - WINDOW)
+    shim.record_writes(*WriteRecorder(records, memory, 4 << 20).share(writer.end)[:3], (4 << 20) - WINDOW)
     assert [writer.write(2, 0, b"room for one") for _ in range(2)] == [True, False]
 
 

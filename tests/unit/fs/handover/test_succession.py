@@ -161,7 +161,7 @@ async def test_a_successor_keeps_the_mtime_that_a_late_clock_has_raised(process,
             await file.setattr(m.SetAttr(ROOT, inode.ino, size_bytes=0), may_wait=True)
         else:
             file.fill(b"new", late_ns)
-            held.files.journal.add(inode.ino, 0, b"new", late_ns)  # the extension records its own clock
+            held.files.recorder.add(inode.ino, 0, b"new", late_ns)  # the extension records its own clock
         assert (await vfs.attributes.stat(inode.ino)).mtime_ns == before_ns + 1
     async with process() as (_, vfs, _), process.cluster.client() as other:
         assert (await vfs.attributes.stat(inode.ino)).mtime_ns == before_ns + 1

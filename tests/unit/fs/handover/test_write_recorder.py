@@ -1,4 +1,4 @@
-"""What a successor finds of written bytes (fs/handover/journal.py)."""
+"""What a successor finds of written bytes (fs/handover/write_recorder.py)."""
 
 import os
 import random
@@ -6,9 +6,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from shoalfs.fs.handover.journal import DATED, JOURNAL_BYTES_MIN, Entry, Journal, journal_bytes_for
 from shoalfs.fs.handover.records import Records, Table
 from shoalfs.fs.handover.succession import Memory
+from shoalfs.fs.handover.write_recorder import DATED, RECORDER_BYTES_MIN, Entry, WriteRecorder, recorder_bytes_for
 
 SIZE_BYTES = 64 << 10
 
@@ -19,16 +19,16 @@ class Process:
     def __init__(self) -> None:
         self.memory = Memory.make()
         self.records = Records(self.memory.records)
-        self.journal = Journal(self.records, self.memory.journal, SIZE_BYTES)
+        self.recorder = WriteRecorder(self.records, self.memory.recorder, SIZE_BYTES)
 
     def succeed(self) -> None:
         self.records.close()
         self.records = Records(self.memory.records)
-        self.journal = Journal(self.records, self.memory.journal, SIZE_BYTES)
+        self.recorder = WriteRecorder(self.records, self.memory.recorder, SIZE_BYTES)
 
     def writes(self) -> dict[int, list[tuple[int, bytes]]]:
-        read = self.journal.read
-        return {ino: [(entry.offset_bytes, data) for entry, data in read(ino)] for ino in self.journal.inodes}
+        read = self.recorder.read
+        return {ino: [(entry.offset_bytes, data) for entry, data in read(ino)] for ino in self.recorder.inodes}
 
 
 @pytest.fixture
@@ -58,25 +58,25 @@ def test_a_successor_finds_the_uncommitted_writes_in_their_order(process, seed):
         ino, choice = chance.randrange(1, 4), chance.random()
         if choice < 0.5:
             offset, data = chance.randrange(10_000), chance.randbytes(chance.randrange(1, 9_000))
-            if process.journal.add(ino, offset, data, 0):
+            if process.recorder.add(ino, offset, data, 0):
                 model.setdefault(ino, []).append((step, offset, data))
             else:
                 refused += 1
-                assert model, "an empty journal has room"
+                assert model, "an empty recorder has room"
         elif choice < 0.65:
-            marks.append((ino, step, process.journal.mark()))  # a commit begins
+            marks.append((ino, step, process.recorder.mark()))  # a commit begins
         elif choice < 0.8 and marks:
             ino, began, mark = marks.pop(chance.randrange(len(marks)))
-            process.journal.remove(ino, mark)
+            process.recorder.remove(ino, mark)
             model[ino] = [write for write in model.get(ino, ()) if write[0] > began]
         elif choice < 0.83:
-            process.journal.restart()
+            process.recorder.restart()
         elif choice < 0.9:
-            process.journal.remove(ino)
+            process.recorder.remove(ino)
             model[ino] = []
         elif choice < 0.95:
             size = chance.randrange(15_000)
-            process.journal.cut(ino, size)
+            process.recorder.cut(ino, size)
             model[ino] = [(at, offset, data[: max(0, size - offset)]) for at, offset, data in model.get(ino, ())]
         else:
             process.succeed()
@@ -84,7 +84,7 @@ def test_a_successor_finds_the_uncommitted_writes_in_their_order(process, seed):
         model = {ino: writes for ino, writes in model.items() if writes}
         assert process.writes() == {ino: [write[1:] for write in writes] for ino, writes in model.items()}
     assert refused
-    assert os.fstat(process.memory.journal).st_size <= 2 * SIZE_BYTES
+    assert os.fstat(process.memory.recorder).st_size <= 2 * SIZE_BYTES
 
 
 @pytest.mark.parametrize("seed", range(5))
@@ -93,19 +93,19 @@ def test_new_files_take_the_gaps_of_committed_ones_and_precede_their_later_write
     for ino in range(1, 400):
         data, dated_ns = chance.randbytes(chance.randrange(1, 7_000)), chance.choice((None, 5))
         later = [] if dated_ns is None else [Entry(ino, DATED, 0, dated_ns)]
-        process.journal.add_accepted(data, Entry(ino, 0, len(data), 0), *later)
+        process.recorder.add_accepted(data, Entry(ino, 0, len(data), 0), *later)
         model[ino] = [(0, data)] if dated_ns is None else [(0, data), (DATED, b"")]
         if ino < 200:
-            assert process.journal.has_room, "it is never empty, and needs no restart"
-        elif process.journal.add(other := chance.choice([*model]), 1, data, 0):
+            assert process.recorder.has_room, "it is never empty, and needs no restart"
+        elif process.recorder.add(other := chance.choice([*model]), 1, data, 0):
             model[other].append((1, data))
         else:
-            process.journal.restart()
+            process.recorder.restart()
         if chance.random() < 0.2:
             process.succeed()
         assert process.writes() == model
         if len(model) == 3:
-            process.journal.remove(other := chance.choice([*model]))
+            process.recorder.remove(other := chance.choice([*model]))
             del model[other]
 
 
@@ -128,45 +128,48 @@ def test_a_kill_at_any_point_of_a_restart_loses_nothing(process, monkeypatch, se
     kills = 0
     for last in range(1, 9):
         left = 0
-        while process.journal.add(chance.randrange(1, 4), 0, chance.randbytes(chance.choice((9, 4_096, 9_000))), 0):
+        while process.recorder.add(chance.randrange(1, 4), 0, chance.randbytes(chance.choice((9, 4_096, 9_000))), 0):
             pass
-        process.journal.remove(2)
+        process.recorder.remove(2)
         expected, left = process.writes(), last
         try:
-            process.journal.restart()
+            process.recorder.restart()
         except Killed:
             kills += 1
         left = 0
         process.succeed()
         assert process.writes() == expected
         for ino in expected:
-            process.journal.remove(ino)
+            process.recorder.remove(ino)
     assert kills >= 3
 
 
 def test_records_that_fill_it_leave_room_after_a_restart(process):
-    journal, written = process.journal, []
+    recorder, written = process.recorder, []
     for ino in range(1, 10):
         written.append(0)
-        while journal.add(ino, 0, bytes(4_096), 0):
+        while recorder.add(ino, 0, bytes(4_096), 0):
             written[-1] += 1
-        journal.restart()
+        recorder.restart()
     assert written == [16, 8, 4, 2, 1, 0, 0, 0, 0], "it grows to twice its size"
 
 
 def test_its_size_follows_the_processors_and_the_ceiling():
     machines = (2, 0), (16, 0), (128, 0), (128, 512), (128, 2_048)
-    assert [journal_bytes_for(count, mib << 20) >> 20 for count, mib in machines] == [32, 128, 256, 32, 128]
+    assert [recorder_bytes_for(count, mib << 20) >> 20 for count, mib in machines] == [32, 128, 256, 32, 128]
 
 
-def test_an_empty_and_unused_journal_frees_its_memory(process):
-    journal, data = Journal(process.records, process.memory.journal, 2 * JOURNAL_BYTES_MIN), bytes(range(256)) * 150_000
-    assert journal.add(1, 0, data, 0)
+def test_an_empty_and_unused_recorder_frees_its_memory(process):
+    recorder, data = (
+        WriteRecorder(process.records, process.memory.recorder, 2 * RECORDER_BYTES_MIN),
+        bytes(range(256)) * 150_000,
+    )
+    assert recorder.add(1, 0, data, 0)
     for _ in range(2):
-        journal.give_back()
+        recorder.give_back()
     process.succeed()  # with a smaller one
     assert process.writes() == {1: [(0, data)]}
-    process.journal.remove(1)
+    process.recorder.remove(1)
     for _ in range(2):
-        process.journal.give_back()
-    assert os.fstat(process.memory.journal).st_blocks * 512 <= JOURNAL_BYTES_MIN
+        process.recorder.give_back()
+    assert os.fstat(process.memory.recorder).st_blocks * 512 <= RECORDER_BYTES_MIN

@@ -9,15 +9,15 @@ import trio
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.fs.data.committer import Committer
-from shoalfs.fs.handover import journal_room
-from shoalfs.fs.handover.journal import Journal
+from shoalfs.fs.handover import recorder_room
+from shoalfs.fs.handover.write_recorder import WriteRecorder
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from unit.fs.handover.test_succession import ORDERED, Program, process
 
 __all__ = ["process"]
 
 PAGE = 4_096
-ENTRIES = 64  # of the journal
+ENTRIES = 64  # of the recorder
 
 
 @pytest.mark.long
@@ -26,7 +26,7 @@ ENTRIES = 64  # of the journal
     [("refused", 8, 0), ("refused", ENTRIES // 2 - 1, os.O_APPEND), ("silent", ENTRIES // 2 - 1, 0)],
 )
 async def test_others_keep_their_writes_in_memory(process, monkeypatch, fate, stuck_writes, flags):
-    init, commit, stuck_inos = Journal.__init__, Committer.commit, set()
+    init, commit, stuck_inos = WriteRecorder.__init__, Committer.commit, set()
 
     async def commit_unless_stuck(self, **how):
         if self._contents.inode.ino not in stuck_inos:
@@ -35,9 +35,9 @@ async def test_others_keep_their_writes_in_memory(process, monkeypatch, fate, st
             await trio.sleep_forever()
         raise PosixError(errno.EDQUOT)
 
-    monkeypatch.setattr(Journal, "__init__", lambda self, records, fd, _: init(self, records, fd, ENTRIES * PAGE))
+    monkeypatch.setattr(WriteRecorder, "__init__", lambda self, records, fd, _: init(self, records, fd, ENTRIES * PAGE))
     monkeypatch.setattr(Committer, "commit", commit_unless_stuck)
-    monkeypatch.setattr(journal_room, "COMMIT_TIMEOUT_S", 0.001)
+    monkeypatch.setattr(recorder_room, "COMMIT_TIMEOUT_S", 0.001)
     async with process(ORDERED) as started:
         program = Program(started)
         vfs, call, files = program.vfs, program.call, started[2]

@@ -1,4 +1,4 @@
-"""Journal: a second copy of written bytes until their commit, in memory that outlives the process.
+"""WriteRecorder: a second copy of written bytes until their commit, in memory that outlives the process.
 
 A write(2) under a write lease returns before its commit. Before it returns, its bytes are appended to a memfd, and a
 record says where they belong. A successor writes them again, in their order.
@@ -6,13 +6,13 @@ record says where they belong. A successor writes them again, in their order.
 The main rule: records are removed before anything else can follow the commit of their bytes: the reply to a recall, a
 truncation, an append. So bytes that are written again never replace newer ones.
 
-While the native extension gathers writes, it has the rest of the memfd (`fs/native/write/journal.h`). It
+While the native extension gathers writes, it has the rest of the memfd (`fs/native/write/recorder.h`). It
 describes each write in a **slot** behind the bytes. This process turns the slots into records when it takes the writes
 over; a successor does the same with those that are left.
 
-The memfd is used from its beginning again when no record is left, or behind those that :meth:`Journal.restart` has
-moved there (`fs/handover/journal_room.py`). Only the order within a file matters, so the first bytes of a new file may
-also take a **gap** between records. A stream of new files thus never fills the journal.
+The memfd is used from its beginning again when no record is left, or behind those that the recorder's ``restart`` has
+moved there (`fs/handover/recorder_room.py`). Only the order within a file matters, so the first bytes of a new file may
+also take a **gap** between records. A stream of new files thus never fills the recorder.
 """
 
 import errno
@@ -29,11 +29,11 @@ from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import KIB, MIB
 from shoalfs.fs.handover.records import Records, Table
 
-JOURNAL_BYTES_MIN: Final = 32 * MIB
-JOURNAL_BYTES_MAX: Final = 256 * MIB
-JOURNAL_SLOTS_AT: Final = 2 * JOURNAL_BYTES_MAX  # whatever the size is: that of a successor may differ
-JOURNAL_ENTRIES_MAX: Final = 8_192  # entries between two restarts; bounds the time of a takeover
-_LIMIT_BYTES_MAX: Final = JOURNAL_SLOTS_AT - 32 * MIB  # the rest is for :meth:`Journal.add_accepted`
+RECORDER_BYTES_MIN: Final = 32 * MIB
+RECORDER_BYTES_MAX: Final = 256 * MIB
+RECORDER_SLOTS_AT: Final = 2 * RECORDER_BYTES_MAX  # whatever the size is: that of a successor may differ
+RECORDER_ENTRIES_MAX: Final = 8_192  # entries between two restarts; bounds the time of a takeover
+_LIMIT_BYTES_MAX: Final = RECORDER_SLOTS_AT - 32 * MIB  # the rest is for :meth:`WriteRecorder.add_accepted`
 # In the place of an offset, in an entry without bytes:
 TRUNCATED: Final = -1  # the file was truncated at its open
 DATED: Final = -2  # a program has set the mtime, to that of the entry
@@ -43,13 +43,13 @@ RESIZED: Final = -3  # minus the size that a program has given the file
 _SLOT: Final = struct.Struct("=QQqII")  # inode, offset, time, position, length; length 0: it is unused or incomplete
 
 
-def journal_bytes_for(processors: int, ceiling_bytes: int) -> int:
-    """The size of the journal.
+def recorder_bytes_for(processors: int, ceiling_bytes: int) -> int:
+    """The size of the recorder.
 
     All files are committed when it is full, so a fast machine needs a larger one. ``ceiling_bytes`` 0: none.
     """
     return max(
-        JOURNAL_BYTES_MIN, min(processors * 8 * MIB, ceiling_bytes // 16 or JOURNAL_BYTES_MAX, JOURNAL_BYTES_MAX)
+        RECORDER_BYTES_MIN, min(processors * 8 * MIB, ceiling_bytes // 16 or RECORDER_BYTES_MAX, RECORDER_BYTES_MAX)
     )
 
 
@@ -68,17 +68,17 @@ class _Placed(NamedTuple):
 
 
 def _spacing_bytes(limit_bytes: int) -> int:
-    """The least that a write takes of a journal of this size, so that each has a slot."""
-    return max(4 * KIB, -(-limit_bytes // JOURNAL_ENTRIES_MAX))
+    """The least that a write takes of a recorder of this size, so that each has a slot."""
+    return max(4 * KIB, -(-limit_bytes // RECORDER_ENTRIES_MAX))
 
 
-class Journal:
+class WriteRecorder:
     """The copies of uncommitted writes.
 
     ``fd``: the memfd. ``full`` wakes its tasks when the room is used up, and for each write that finds none.
     """
 
-    def __init__(self, records: Records, fd: int, size_bytes: int = JOURNAL_BYTES_MIN) -> None:
+    def __init__(self, records: Records, fd: int, size_bytes: int = RECORDER_BYTES_MIN) -> None:
         self._table = Table[int, Entry](records, "write", int, Entry)
         self._fd = fd
         self.size_bytes: Final = size_bytes
@@ -89,14 +89,14 @@ class Journal:
         self._serial = 0
         self._begin_at(0)
         self._memory: mmap.mmap | None = None
-        self._reclaim: Callable[[], None] | None = None  # None: the extension does not have the journal
-        self._record_slots(0, JOURNAL_ENTRIES_MAX)
+        self._reclaim: Callable[[], None] | None = None  # None: the extension does not have the recorder
+        self._record_slots(0, RECORDER_ENTRIES_MAX)
         for position, entry in sorted(self._table.read().items()):
             self._note(position, entry)
 
     def _begin_at(self, position: int) -> None:
         """Records before this position take only half of their size from the room for new ones. So there is room until
-        they have twice the journal's size."""
+        they have twice the recorder's size."""
         self._end_bytes = position
         self._gaps: list[range] = []  # the first gap is at the end of the list
         self._has_new_gaps = False
@@ -124,7 +124,7 @@ class Journal:
             yield entry, os.pread(self._fd, entry.length_bytes, position)
 
     def add(self, ino: InodeId, offset_bytes: int, data: Buffer, written_ns: int) -> bool:
-        """Copy a write into the journal. Returns False without room; there is none until it is empty or restarted."""
+        """Copy a write into the recorder. Returns False without room; there is none until it is empty or restarted."""
         if has_room := self.copy(data):
             self.record(Entry(ino, offset_bytes, len(data), written_ns))
         return has_room
@@ -147,7 +147,7 @@ class Journal:
         needed_bytes = size_bytes + len(later) * spacing_bytes
         if written.ino in self._entries or (position := self._take_gap(needed_bytes)) is None:
             position = self._next_position()
-        if position + len(data) > JOURNAL_SLOTS_AT or os.pwrite(self._fd, data, position) < len(data):
+        if position + len(data) > RECORDER_SLOTS_AT or os.pwrite(self._fd, data, position) < len(data):
             raise OSError(errno.ENOSPC, "no memory for the holder's copy of a new file")
         self._record_at(position, written)
         for count, entry in enumerate(later):
@@ -226,20 +226,20 @@ class Journal:
 
     def _mapped(self) -> mmap.mmap:
         if self._memory is None:
-            os.ftruncate(self._fd, end := JOURNAL_SLOTS_AT + JOURNAL_ENTRIES_MAX * _SLOT.size)
+            os.ftruncate(self._fd, end := RECORDER_SLOTS_AT + RECORDER_ENTRIES_MAX * _SLOT.size)
             self._memory = mmap.mmap(self._fd, end)
         return self._memory
 
     def give_back(self) -> None:
-        """Free the memory beyond JOURNAL_BYTES_MIN, if the journal is empty and unused since the last call."""
-        if os.fstat(self._fd).st_blocks * 512 <= JOURNAL_BYTES_MIN + MIB:
+        """Free the memory beyond RECORDER_BYTES_MIN, if the recorder is empty and unused since the last call."""
+        if os.fstat(self._fd).st_blocks * 512 <= RECORDER_BYTES_MIN + MIB:
             return
         before, self._last_look = self._last_look, self.mark()
         if before == self._last_look and not self._entries and self._reclaim is None:
-            self._mapped().madvise(mmap.MADV_REMOVE, JOURNAL_BYTES_MIN, JOURNAL_SLOTS_AT - JOURNAL_BYTES_MIN)
+            self._mapped().madvise(mmap.MADV_REMOVE, RECORDER_BYTES_MIN, RECORDER_SLOTS_AT - RECORDER_BYTES_MIN)
 
     def share(self, reclaim: Callable[[], None]) -> tuple[mmap.mmap, int, int, int]:
-        """Let the extension write to the journal.
+        """Let the extension write to the recorder.
 
         Returns the memory, the size of its bytes, the least that an entry takes of them, and the first free position.
         ``reclaim`` must call :meth:`gathered` and :meth:`returned`.
@@ -260,7 +260,7 @@ class Journal:
 
     def _record_slots(self, first: int, end: int) -> dict[int, Entry]:
         """A process that is killed before it has cleared them leaves slots that repeat the last records."""
-        slots = os.pread(self._fd, (end - first) * _SLOT.size, at := JOURNAL_SLOTS_AT + first * _SLOT.size)
+        slots = os.pread(self._fd, (end - first) * _SLOT.size, at := RECORDER_SLOTS_AT + first * _SLOT.size)
         entries = {
             position: Entry(ino, offset_bytes, length_bytes, written_ns)
             for ino, offset_bytes, written_ns, position, length_bytes in _SLOT.iter_unpack(slots)
