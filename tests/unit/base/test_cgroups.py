@@ -52,7 +52,7 @@ def test_mount_in_a_small_container_on_a_large_machine_is_small(monkeypatch):
         monkeypatch.setattr(mount, "_total_bytes", lambda: limit_bytes)
         options = mount.MountOptions("/mnt", MountTable(**table), is_held=True)
         budget = options.budget
-        return options.receivers, options.journal_bytes // MIB, budget.cache_bytes // MIB, budget.dirty_bytes // MIB
+        return options.receivers, options.recorder_bytes // MIB, budget.cache_bytes // MIB, budget.dirty_bytes // MIB
 
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(128))
     assert sizes(None, 1024 * GIB)[:3] == (8, 256, 256)
