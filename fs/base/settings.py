@@ -14,7 +14,7 @@ class MountSettings:
 
     table: MountTable
     budget: Budget = field(default_factory=Budget)
-    is_held: bool = False  # a successor serves the programs: nothing is acknowledged that only this process knows
+    creates_locally: bool = True  # False, for tests of the plain route: the leader creates all files
     has_kernel: bool = True  # it caches what programs read. False: a Python client, whose closes wait for the commit
     tracks_access_times: bool = True
     clock: Callable[[], float] | None = None  # the clock of leases; None: CLOCK_BOOTTIME
@@ -23,11 +23,6 @@ class MountSettings:
     def durable_close(self) -> bool:
         """Whether no call returns before its commit, and a close is an fsync of the file."""
         return self.table.close == "durable" or self.table.sync
-
-    @cached_property
-    def creates_locally(self) -> bool:
-        """False: the leader creates all files."""
-        return not self.is_held or self._is_ordered
 
     @cached_property
     def returns_early(self) -> bool:

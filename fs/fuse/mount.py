@@ -127,7 +127,7 @@ class MountOptions:
     cluster_id: bytes = b""
     session_file_path: str = ""  # see host/previous_session.py; empty: the next mount cannot close this session
     start_ms: int = START_MS
-    is_held: bool = False  # as in MountSettings
+    is_held: bool = False  # a successor serves the programs
     waits: wait_settings.WaitSettings = field(default_factory=wait_settings.read)
     filesystem: str = ""  # "CLUSTER/NAME" of a further one
     machine: str = ""  # as in Cluster
@@ -173,7 +173,7 @@ class MountOptions:
 
     @property
     def settings(self) -> MountSettings:
-        return MountSettings(self.table, self.budget, self.is_held)
+        return MountSettings(self.table, self.budget)
 
 
 def fuse_options(options: MountOptions) -> set[str]:

@@ -110,6 +110,14 @@ class KeptHandles(OpenHandles):
         self.allocated = self._allocated_table.read()  # as ``allocated_bytes`` of a file's opener
         self._watched_table = Table[InodeId, None](records, "watched", InodeId, None)
         self.watched = set(self._watched_table.read())  # open files that others may have changed without a recall
+        self._ranged_table = Table[InodeId, None](records, "ranged", InodeId, None)
+        self.ranged = set(self._ranged_table.read())  # open files that have had write leases on byte ranges
+
+    def record_ranged(self, ino: InodeId) -> None:
+        if ino not in self.ranged:
+            self.ranged.add(ino)
+            self._ranged_table.put(ino, None)
+            self._ranged_table.commit()
 
     def _record_watched(self, ino: InodeId) -> None:
         if ino not in self.watched:
@@ -200,4 +208,7 @@ class KeptHandles(OpenHandles):
             if ino in self.watched:
                 self.watched.remove(ino)
                 self._watched_table.remove(ino)
+            if ino in self.ranged:
+                self.ranged.remove(ino)
+                self._ranged_table.remove(ino)
         return is_last

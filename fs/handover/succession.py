@@ -125,7 +125,7 @@ class Succession(Handover):
         copies: BufferedCopies | None = None,
         recorder_bytes: int = RECORDER_BYTES_MIN,
     ) -> None:
-        self.programs_go_on = inheritance.programs_go_on
+        self.programs_go_on: Final = inheritance.programs_go_on
         self.last_directory_handle = first_number(inheritance.takeovers)
         self.inheritance = inheritance
         self._buffered: KeptBuffered | None = None
@@ -232,6 +232,7 @@ class Succession(Handover):
             handles.hold(ino)
         locks = KeptLocks(handles.locks, core.session.locks, parts.vfs.files)
         locks.restore()
+        self._restore_ranges()
         # failpoint: restore_queue_atomically
         with self._records.together():  # the queue is removed from the records, and added again
             self._restore_steps()
@@ -277,6 +278,14 @@ class Succession(Handover):
             kernel.forget_attributes(directory.ino)
         for ino in handles.open_inodes():
             kernel.forget_attributes(ino)  # the predecessor may have been about to invalidate its pages
+
+    def _restore_ranges(self) -> None:
+        """A change of size needs the lease of the whole file, which a file may get after it has had ranges."""
+        ranges = self._parts.pending.ranges
+        ranges.record_with(self.handles.record_ranged, first_number(self.inheritance.takeovers))
+        for ino in self.handles.ranged:
+            if written := self.files.recorder.written_ranges(ino):
+                ranges.inherit(ino, written)
 
     def _restore_steps(self) -> None:
         """The extension's writes have not removed the recorded times of pending files."""

@@ -119,6 +119,13 @@ class WriteRecorder:
         is_change = last.length_bytes > 0 or last.offset_bytes <= RESIZED
         return is_change and mtime_ns != last.written_ns > (ctime_ns or 0)
 
+    def written_ranges(self, ino: InodeId) -> list[tuple[int, int]]:
+        """The start and end of each recorded write to the file; none if its size was changed, too."""
+        entries = [entry for _, entry in self._entries.get(ino, {}).values()]
+        if any(entry.offset_bytes == TRUNCATED or entry.offset_bytes <= RESIZED for entry in entries):
+            return []
+        return [(one.offset_bytes, one.offset_bytes + one.length_bytes) for one in entries if one.length_bytes]
+
     def read(self, ino: InodeId) -> Iterator[tuple[Entry, bytes]]:
         for position, entry in self._entries.get(ino, {}).values():
             yield entry, os.pread(self._fd, entry.length_bytes, position)

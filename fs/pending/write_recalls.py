@@ -101,7 +101,8 @@ class WriteRecalls:
 
     def inherit(self, ino: InodeId) -> None:
         """The process that had the session before has left bytes of this file that it kept under a write lease."""
-        self._owed.add(ino)
+        if not self._ranges.owes(ino):
+            self._owed.add(ino)
 
     async def handle_write_back(self, request: m.WriteBack) -> m.WrittenBack:
         """The leader recalls a write lease, because another client wants to read or change the file. From now on each

@@ -65,7 +65,6 @@ class Handover:
     """What the parts record for, and take from, other processes of the mount. Without a holder that is nothing
     (`fs/handover/succession.py`)."""
 
-    programs_go_on = False  # a successor serves the open files
     last_directory_handle = 0
     steps = StepRecords()
 
@@ -123,8 +122,7 @@ class Parts:
             self._unhold,
             self._offer_listed,
             Extension(native, self._end_gathering),
-            # A successor would not know the leased ranges.
-            takes_ranges=settings.creates_locally and not self._handover.programs_go_on,
+            takes_ranges=settings.creates_locally,
         )
         self._access_times = AccessTimes(core, self.pending) if settings.tracks_access_times else None
         attributes = Attributes(core, self.pending, self._access_times)

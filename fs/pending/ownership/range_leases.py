@@ -6,9 +6,13 @@ range first, with those that the next writes will probably need (`fs/pending/own
 **No commit under a lease may wait for another mount**, or two recalls could wait for each other. A write without a
 lease, and a truncation, wait for the other holders. So the mount first commits what it has under its ranges, and
 keeps nothing under them until that call has ended (`fs/data/kept_writes.py`).
+
+A successor knows only which files had ranges. It owes the leader the bytes that it has inherited of those, and uses
+no range of its predecessor for new writes.
 """
 
 from collections import defaultdict
+from collections.abc import Callable, Iterable
 from itertools import count
 from typing import Final
 
@@ -38,12 +42,29 @@ class RangeLeases:
         self._files = core.files
         self._drain = core.drain
         self._serials = count(1)
+        self._record: Callable[[InodeId], None] = lambda ino: None
         self._held: dict[InodeId, RangeMap[bool]] = {}
         self.files = self._held.keys()
         # Ranges that are over here, until their bytes are committed.
         self._owed: dict[InodeId, list[tuple[int, int]]] = {}
         self._patterns: defaultdict[InodeId, WritePattern] = defaultdict(WritePattern)  # one for each open file
         self._granted: dict[InodeId, m.Inode] = {}  # open files as they were at the newest grant of a range
+
+    def record_with(self, record: Callable[[InodeId], None], first_serial: int) -> None:
+        """Call ``record`` with each file that gets ranges. ``first_serial`` is above those of earlier processes, whose
+        requests may still be on their way."""
+        self._record, self._serials = record, count(first_serial)
+
+    def inherit(self, ino: InodeId, written: Iterable[tuple[int, int]]) -> None:
+        """The previous process has left these bytes uncommitted, under ranges that the leader still counts."""
+        merged = RangeMap[bool]()
+        for start, end in written:
+            merged.set(start, end, True)
+        self._owed[ino] = [(start, end) for start, end, _ in merged.pieces(0, _END)]
+
+    def owes(self, ino: InodeId) -> bool:
+        """Whether ranges of the file are over here, and their bytes may be uncommitted."""
+        return ino in self._owed
 
     def covers(self, ino: InodeId, start: int, end: int) -> bool:
         """Whether this mount has the write lease of these bytes."""
@@ -97,6 +118,7 @@ class RangeLeases:
                 file.refresh(answer.inode)
             if answer.inode is not None and answer.inode.version >= self._granted.get(ino, answer.inode).version:
                 self._granted[ino] = answer.inode
+            self._record(ino)
             held = self._held.setdefault(ino, RangeMap())
             for one in (start, answer.end_bytes), *asked.repeated(answer.end_bytes, answer.repeats):
                 held.set(*one, True)
@@ -135,8 +157,9 @@ class RangeLeases:
 
     def meet_new_leader(self) -> None:
         """Keep only the ranges that are reported."""
-        for ino in [ino for ino in self._held if not self._files.is_dirty(ino)]:
-            del self._held[ino]
+        for ranges in (self._held, self._owed):
+            for ino in [ino for ino in ranges if not self._files.is_dirty(ino)]:
+                del ranges[ino]
 
     def reported(self) -> list[m.LeasedRange]:
         """The ranges that a new leader has to know."""

@@ -305,7 +305,7 @@ class MountTable(_Table, frozen=True, kw_only=True):
     """flock and fcntl locks are local to this machine. Mount option: `nolock`."""
     holder: bool = False
     """Keep the mount alive when its serving process is replaced, after a crash or for an upgrade. Programs only see a
-    pause (docs/operations/holder.md). Needs Linux 6.9. With `close = "commit"` it implies `names = "durable"`."""
+    pause (docs/operations/holder.md). Needs Linux 6.9."""
     subdir: str = ""
     """Directory of the cluster that becomes the root of the mount. Empty: the whole filesystem."""
     snapshot: str = ""

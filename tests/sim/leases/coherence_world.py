@@ -76,7 +76,7 @@ class CheckedMount(Mount, Hindered):
 
     async def run(self, *, task_status: trio.TaskStatus[None]) -> None:
         handles, cache = OpenHandles(self.linux.device.native), self.linux.device.cache
-        async with self.serving(handles, cache, is_held=True) as (parts, nursery):
+        async with self.serving(handles, cache, creates_locally=False) as (parts, nursery):
             self.session, self.metadata = parts.core.session, parts.core.metadata
             self._doubt, self.metadata.invalidate_doubtful = self.metadata.invalidate_doubtful, self._decided
             self._mutate, self.metadata.mutate = self.metadata.mutate, self._noted_mutate

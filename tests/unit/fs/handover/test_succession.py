@@ -34,7 +34,7 @@ from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from unit.fs.meta.test_metadata_cache import leased
 from unit.fs.vfs.test_replies_in_part import NEW, OLD, RECORD, make_ragged, small_commands  # noqa: F401 - a fixture
 
-COMMIT, ORDERED = settings_of(is_held=True), settings_of(ordered_names=True, ordered_close=True)
+COMMIT, ORDERED = settings_of(), settings_of(ordered_names=True, ordered_close=True)
 
 
 @pytest.fixture
@@ -447,3 +447,31 @@ async def test_a_close_is_recorded_before_its_reply(process, no_timer):
     async with process(ORDERED) as started:
         await trio.testing.wait_all_tasks_blocked()  # the file learns of its commit after the queue
         assert not Program(started).inside.data_path.is_dirty(ino)
+
+
+@pytest.mark.parametrize("has_new_leader", [False, True], ids=["same leader", "new leader"])
+async def test_a_successor_owes_the_bytes_that_were_written_under_ranges(process, has_new_leader):
+    """A new leader must hear of the ranges, and not of the whole file, of which another mount has a part."""
+    async with process.cluster.client() as other:
+        await leased(other)
+        ino = await other.write_file(b"f", bytes(40_000))
+        theirs, _ = await other.open(b"f", os.O_RDWR)
+        async with process() as started:
+            program = Program(started)
+            await program.vfs.lookup_or_none(ROOT, ROOT_INODE, b"f")
+            ours, _ = await program.call(program.vfs.files.open, ROOT, ino, os.O_RDWR)
+            for _ in range(3):
+                await other.vfs.files.write(theirs, 20_000, b"theirs")
+                await program.call(program.vfs.files.write, ours, 10_000, b"ours")
+            assert program.inside.data_path.is_dirty(ino)
+            assert other.data_path.is_dirty(ino)
+        async with process() as started:
+            program = Program(started)
+            assert program.inside.pending.ranges.reported() == [m.LeasedRange(ino, 10_000, 10_004)]
+            assert ino not in program.inside.pending.leased_inodes()
+            if has_new_leader:
+                await process.cluster.stop_mds()
+                await process.cluster.start_mds()
+            await program.call(program.vfs.files.write, ours, 30_000, b"later")
+            found = bytes(await other.vfs.files.read(theirs, 0, 40_000))
+            assert (found[10_000:10_004], found[20_000:20_006], found[30_000:30_005]) == (b"ours", b"theirs", b"later")
