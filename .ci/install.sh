@@ -85,28 +85,40 @@ make_venv() {
     fi
 }
 
-# install_python EXTRAS: EXTRAS is "", "[dev]" or "[dev,clients]". A stamp holds what was installed, so that a second run is
+# stamp FILE...: what an installation depends on. `.venv/installed` has a line for each that was made, so that a second run is
 # quick.
-install_python() {
-    local extras=$1 log="$WORK/pip.log" wanted compile=--no-compile stamp="$VENV/installed"
+stamp() { printf '%s %s' "$(cat "$@" | sha256sum | cut -c -64)" "$ROOT"; }
+
+is_installed() { [ -x "$VENV/bin/shoal" ] && grep -qxF "$1" "$VENV/installed" 2>/dev/null; }
+
+pip_install() { "$VENV/bin/python" -m pip install --quiet --disable-pip-version-check --no-input "$@" </dev/null; }
+
+# install_shoalfs: the checkout, its native extensions and the libraries that it runs on, into .venv.
+install_shoalfs() {
+    local log="$WORK/pip.log" wanted
     # With PYTHONDONTWRITEBYTECODE each of thousands of processes would compile the source again. A module with a
     # syntax error is reported by whatever imports it.
     "$PYTHON" -m compileall -qq "$ROOT"/src/shoalfs/{,*/} || true
-    wanted="$(cat "$ROOT"/{pyproject.toml,hatch_build.py,*/native/*.py,*/native/*.[ch],{transport,mds}/*/*.[ch],fs/{engine,native/*}/*.[ch]} | sha256sum | cut -c -64) $ROOT"
-    if [ -x "$VENV/bin/shoal" ] && grep -qxF "$wanted $extras" "$stamp" 2>/dev/null; then
-        return 0
-    fi
-    say "installing Python packages into .venv"
+    wanted=$(stamp "$ROOT"/{pyproject.toml,hatch_build.py,*/native/*.py,*/native/*.[ch],{transport,mds}/*/*.[ch],fs/{engine,native/*}/*.[ch]})
+    ! is_installed "$wanted" || return 0
+    say "installing shoalfs into .venv"
     make_venv >"$log" 2>&1 || fail "venv: cannot be made: read $log"
-    # Compiling all of PyTorch and TensorFlow takes minutes, and the tests import a small part.
-    [[ $extras == *clients* ]] || compile=--compile
-    # If only the extras are new, the native extensions in the checkout are current.
-    local without=${SHOAL_WITHOUT_NATIVE:-}
-    if [ -x "$VENV/bin/shoal" ] && grep -qxF "$wanted " "$stamp" 2>/dev/null; then without=1; fi
-    SHOAL_WITHOUT_NATIVE=$without "$VENV/bin/python" -m pip install --quiet --disable-pip-version-check --no-input "$compile" \
-        -e "$ROOT$extras" >"$log" 2>&1 </dev/null || fail "pip: failed: read $log"
-    grep -qxF "$wanted " "$stamp" 2>/dev/null || printf '%s \n' "$wanted" >"$stamp"
-    [ -z "$extras" ] || printf '%s %s\n' "$wanted" "$extras" "$wanted" "[dev]" >>"$stamp"
+    pip_install -e "$ROOT" >"$log" 2>&1 || fail "pip: failed: read $log"
+    printf '%s\n' "$wanted" >"$VENV/installed"
+}
+
+# install_extra NAME: the libraries of this extra, and of `dev`. By uv, because pip takes minutes to unpack the 7 GB of
+# PyTorch and TensorFlow.
+install_extra() {
+    local log="$WORK/uv.log" wanted options=(--python "$VENV/bin/python" --requirements "$ROOT/pyproject.toml" --extra dev)
+    wanted="$(stamp "$ROOT/pyproject.toml") $1"
+    ! is_installed "$wanted" || return 0
+    say "installing the libraries of [$1] into .venv"
+    # uv compiles all of the environment or nothing. With PyTorch that takes minutes, and the tests import a small part.
+    compgen -G "$VENV/lib/*/site-packages/torch" >/dev/null || [ "$1" != dev ] || options+=(--compile-bytecode)
+    { pip_install 'uv>=0.14,<0.15' && "$VENV/bin/uv" pip install "${options[@]}" --extra "$1"; } >"$log" 2>&1 ||
+        fail "uv: failed: read $log"
+    printf '%s\n' "$wanted" >>"$VENV/installed"
 }
 
 COMMANDS=(gcc pkg-config fusermount3)
