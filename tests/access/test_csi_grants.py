@@ -90,6 +90,7 @@ def test_one_process_on_a_metadata_machine_attaches_to_itself(machines):
     csi(m.DELETE, volume)
 
 
+@pytest.mark.release
 def test_node_that_has_not_joined_names_the_command(machines):
     with machines.driver("new", "--role", "node", "--mounter", f"unix://{machines.root}/mounter.sock") as node:
         with refused("UNAVAILABLE", "the mounter of this node"):

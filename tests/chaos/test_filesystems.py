@@ -271,6 +271,7 @@ def test_restricted_client_gains_nothing_and_revocations_outlast_the_first(machi
     wait_healthy(a)
 
 
+@pytest.mark.release
 def test_name_with_grants_in_another_filesystem_needs_a_token_of_its_own(machines):
     a, _, guest = machines
     guest.run("shoal cluster leave --force")

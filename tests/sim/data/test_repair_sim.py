@@ -278,7 +278,7 @@ def test_with_too_few_fragments_nothing_is_invented():
     world.until(lambda: world.settled(), "it is whole again", 100)
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_moving_fragments_are_copied_and_dead_ones_rebuilt():
     world = DataWorld(7, replicas=5, min_ack=4, data=3)
     chunks = written(world, 100)
@@ -305,7 +305,7 @@ def test_a_wrong_fragment_of_the_right_chunk_is_replaced():
     world.until(lambda: world.settled() and not world.lacking(), "it has its own again")
 
 
-@pytest.mark.in_ci("*-copies", "*-fragments")
+@pytest.mark.in_ci("*-copies")
 @pytest.mark.parametrize("pool", POOLS)
 @pytest.mark.parametrize("seed", seeds(2, quick=0))
 def test_no_order_of_events_breaks_a_promise(seed: int, pool: str):

@@ -10,6 +10,7 @@ from sim.raft.world import World
 from sim.seeds import seeds
 
 
+@pytest.mark.in_ci("*-network", "*-power", "*-snapshot")
 @pytest.mark.parametrize("kinds", KINDS)
 @pytest.mark.parametrize("seed", seeds(2, quick=0))
 def test_promises_hold(seed: int, kinds: str, directory: Path) -> None:
@@ -57,7 +58,7 @@ def test_a_lease_is_good_though_another_wants_to_lead(seed: int, restarts: bool,
     assert world.reads > 100
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_members_that_were_away_come_back_by_snapshot(directory: Path) -> None:
     """The histories above do install snapshots."""
     installed = [history(seed, directory / str(seed), KINDS["snapshot"]).installed for seed in range(6)]
