@@ -69,6 +69,7 @@ CHANGES = {
 
 @pytest.mark.parametrize("change", CHANGES)
 @pytest.mark.parametrize("is_waiting", [False, True], ids=["after the cut", "during the cut"])
+@pytest.mark.long
 def test_lost_lock_file_fences_the_writer_of_another_file(change, is_waiting):
     flags, call = CHANGES[change]
 

@@ -78,6 +78,7 @@ def test_subdirectories_in_which_writers_have_not_met_stay_their_makers():
 
 @pytest.mark.parametrize("then", ["at once", "failover"])
 @pytest.mark.parametrize("maker", [0, 1], ids=["a recent kernel", "an old kernel"])
+@pytest.mark.long
 def test_files_from_before_the_sharing_are_removed_and_renamed_by_steps(maker, then):
     async def script(job):
         await meet(job)
@@ -114,6 +115,7 @@ async def as_a_single_name(job):
 
 
 @pytest.mark.parametrize("cache", [under_a_reduced_lease, as_a_single_name])
+@pytest.mark.long
 def test_a_name_that_another_mount_has_cached_is_not_claimed(cache):
     async def script(job):
         (one, other), path = job.ranks, await cache(job)
