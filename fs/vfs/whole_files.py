@@ -55,7 +55,7 @@ class WholeFiles:
         self._coming_bytes += size_bytes
         self._coming_files += len(files)
         try:
-            if not await self._has_room([request for _, request in files]):
+            if not (self._core.session.is_copier or await self._has_room([request for _, request in files])):
                 return None
             requests: list[m.Create | ShoalError] = []
             chunked = {}

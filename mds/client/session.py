@@ -222,6 +222,7 @@ class MdsClient:
         self._range = _RANGE
         self._owner = owner
         self._start, self._ledger, self._find_nodes = start, start.ledger, start.find_nodes
+        self.is_copier = start.is_copier
         self._reopening = trio.Lock()
         self._until_close = trio.CancelScope()
         self._reserving = trio.Lock()

@@ -17,7 +17,8 @@ def lease_directories(state: LeaderState, txn: BulkTxn, request: LeaseDirectorie
     coherence, applied = state.coherence, records.APPLIED.load(txn, keys.APPLIED)
     if coherence is None or applied is None or state.sessions.in_grace(request.session):
         return DirectoriesLeased(0, (), (), ())
-    asked = [ino for ino in request.inos[:LEASED_TOGETHER_MAX] if _is_live(ino)]
+    live = filter(_is_live, request.inos[:LEASED_TOGETHER_MAX])
+    asked = [ino for ino in live if not coherence.holds.against(request.session, ino)]
     rows = txn.get_many(keys.inodes(asked))
     calm = [ino for ino, row in zip(asked, rows, strict=True) if row and not coherence.conflicts.is_contended(ino)]
     granted, busy = coherence.table.lease_directories(request.session, calm)

@@ -17,7 +17,15 @@ from shoalfs.base.method import Nothing
 from shoalfs.base.versions import MIRRORS
 from shoalfs.mds import messages as m
 from shoalfs.mds.leader.state import LeaderState
-from shoalfs.mds.messages.mirrors import LIST_MIRRORS, SET_MIRROR, Mirror, MirrorListing, SetMirror
+from shoalfs.mds.messages.mirrors import (
+    HOLD_NAMES,
+    LIST_MIRRORS,
+    SET_MIRROR,
+    HoldNames,
+    Mirror,
+    MirrorListing,
+    SetMirror,
+)
 from shoalfs.mds.model import mirrors
 from shoalfs.mds.query import reads
 from shoalfs.mds.query.stored_replies import StoredMutated
@@ -55,6 +63,19 @@ class MirrorService:
     def install(self, service: Service) -> None:
         service.add(SET_MIRROR, self._set)
         service.add(LIST_MIRRORS, self._list)
+        service.add(HOLD_NAMES, self._hold)
+
+    async def _hold(self, call: Call, request: HoldNames, payload: memoryview) -> Nothing:
+        await self._lead()
+        assert self._state.coherence is not None, "this node leads"
+        if request.directories and request.session in self._writers():
+            self._state.coherence.holds.extend(request.session, request.directories)
+        else:
+            self._state.coherence.holds.end(request.session)
+        return Nothing()
+
+    def _writers(self) -> set[SessionId]:
+        return {one.writer for one in mirrors.records_of(self._txn) if one.is_read_only}
 
     async def _list(self, call: Call, request: Nothing, payload: memoryview) -> MirrorListing:
         await self._lead()
@@ -66,7 +87,7 @@ class MirrorService:
             raise PosixError(errno.EOPNOTSUPP, "mirrors need release 0.11.0: see `shoal cluster upgrade status`")
         root = request.mirror.root
         closes = request.mirror.is_read_only and not mirrors.is_read_only(self._txn, root)
-        closing = Counter([root] * closes)
+        closing, writers = Counter([root] * closes), self._writers()
         self._state.closing += closing
         try:
             if closes:
@@ -74,6 +95,9 @@ class MirrorService:
             (outcome,) = (await self._mutate(m.without_session(m.Op.SET_MIRROR, request))).outcomes
         finally:
             self._state.closing -= closing
+        if (coherence := self._state.coherence) is not None:
+            for lost in writers - self._writers():
+                coherence.holds.end(lost)
         if outcome.code:
             raise from_wire(outcome.code, outcome.text)
         return msgspec.msgpack.decode(outcome.body, type=Mirror)

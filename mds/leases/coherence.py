@@ -45,6 +45,7 @@ from shoalfs.mds.leases.claims import Claims
 from shoalfs.mds.leases.conflicts import LISTING_READS, Conflicts
 from shoalfs.mds.leases.directory_leases import Tree
 from shoalfs.mds.leases.grace import Grace
+from shoalfs.mds.leases.holds import Holds
 from shoalfs.mds.leases.layout_turns import LayoutTurns
 from shoalfs.mds.leases.lease_table import Change, LeaseTable
 from shoalfs.mds.leases.looks import Looks
@@ -173,6 +174,7 @@ class Coherence:
         self._now_ms = now_ms
         self.table = LeaseTable(LEASES_PER_SESSION_MAX, tree)
         self.write_backs = WriteBacks()
+        self.holds = Holds()
         # Recalls and sharing need each other: sharing sends recalls, and an answer may say that a session is stuck.
         self.recalls = Recalls(nursery, sessions, is_current, self.table.drop_write, self._note_owed)
         self.needs = sessions.needs
@@ -404,6 +406,8 @@ class Coherence:
             return True
         if self._sessions.unreported and self._sessions.in_grace(session):
             return True
+        if name != ATTRIBUTES and self.holds.against(session, ino):
+            return True
         return ino in self.sharing.inodes and bool(self.sharing.others(session, ino, name))
 
     async def settle(self, session: SessionId, ino: InodeId, name: bytes | None = ATTRIBUTES) -> None:
@@ -413,6 +417,8 @@ class Coherence:
         """
         if self._sessions.in_grace(session):
             await self._grace.wait_for_reports(session)
+        if name != ATTRIBUTES:
+            await self.holds.wait(session, ino)
         writer = self.table.writer(ino)
         if writer is not None and writer != session:
             with self.holdups.waiting(session, writer, "write", ino), self.needs.waiting(session, lambda: (writer,)):
@@ -651,6 +657,7 @@ class Coherence:
     def ended(self, session: SessionId) -> None:
         """Forget the leases of a session that has ended. Its client does not rely on them any more."""
         self.table.forget(session)
+        self.holds.end(session)
         self.sharing.ended(session)
         self.recalls.ended(session)
 

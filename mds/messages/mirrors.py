@@ -9,7 +9,7 @@ from typing import Final
 
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.method import Message, Method, Nothing
-from shoalfs.mds.messages import OPERATORS, SetScratch
+from shoalfs.mds.messages import OPERATORS, SetScratch, Usage
 
 MIRRORS_MAX: Final = 128  # records of one cluster
 MIRROR_BYTES_MAX: Final = 4_096  # of one record
@@ -54,6 +54,7 @@ class Mirror(Message, frozen=True):
     undone: str = ""  # a snapshot of the copy, which is being returned from that to ``whole``
     is_staged: bool = False  # all files of the pass, or of the return, are in the copy under hidden names
     keeps_undone: bool = False  # the copy was the source, so what it loses by that return stays in a snapshot
+    taken: tuple[int, int] = (0, 0)  # the bytes and inodes that the copy had when it took over; set when it is stored
 
     @property
     def is_read_only(self) -> bool:
@@ -86,11 +87,21 @@ class SetMirror(Message, frozen=True):
     """Store a record, whose epoch is one above that of the stored one, or 1. It may be repeated.
 
     ``marks``: the directories of a copy that become or cease to be scratch. ``forgets``: remove the record instead.
+    ``growth``: what the pass that begins will have added in the end.
     """
 
     mirror: Mirror
     marks: tuple[SetScratch, ...] = ()
     forgets: bool = False
+    growth: Usage | None = None
+
+
+class HoldNames(Message, frozen=True):
+    """Add these directories to those whose names other sessions wait for (`mds/leases/holds.py`); with none, end that.
+    ``session`` is the writer of a copy."""
+
+    session: SessionId
+    directories: tuple[InodeId, ...]
 
 
 class MirrorListing(Message, frozen=True):
@@ -99,4 +110,5 @@ class MirrorListing(Message, frozen=True):
 
 
 SET_MIRROR: Final = Method(590, "mds.set_mirror", SetMirror, Mirror, roles=OPERATORS)
+HOLD_NAMES: Final = Method(589, "mds.hold_names", HoldNames, Nothing, roles=OPERATORS)
 LIST_MIRRORS: Final = Method(591, "mds.list_mirrors", Nothing, MirrorListing, roles=OPERATORS, has_long_reply=True)

@@ -36,6 +36,12 @@ def way_up(txn: ReadTxn, directory: InodeId) -> list[InodeId]:
     return [InodeId(keys.account_of(key)[1]) for key in usage.upwards(txn, directory)]
 
 
+def overlaps_copy(txn: ReadTxn, root: InodeId, mirror_id: str) -> bool:
+    """Whether the copy of another mirror is at, above or below the directory."""
+    way, copies = way_up(txn, root), (one for one in records_of(txn) if one.is_read_only and one.id != mirror_id)
+    return any(one.root in way or root in way_up(txn, one.root) for one in copies)
+
+
 def covering(txn: ReadTxn, directory: InodeId) -> tuple[Mirror, ...]:
     """The mirrors that have the contents of this directory, as any user may see them."""
     way = way_up(txn, directory)
@@ -81,12 +87,6 @@ class Copies:
         if any(one.writer == self._session for one in ((copy,) if is_named else self._by_root.values()) if one):
             return None
         return PosixError(errno.EROFS, "this copier has lost its copy, to a takeover or to another copier")
-
-    @property
-    def is_returning(self) -> bool:
-        """Whether the session returns its copy to the last whole moment. No quota may stop that: it stores no new
-        bytes, and no user can make room in a copy."""
-        return any(one.undone and one.writer == self._session for one in self._by_root.values())
 
     def is_pinned(self, ino: InodeId | None) -> bool:
         """Whether this is a copy, or a directory above one."""

@@ -243,7 +243,7 @@ def _execute(txn: WriteBatch, context: Context, op: Op | None, body: msgspec.Raw
     try:
         if (copies := Copies.of(txn, context.session)) is not None:
             read_only.check(txn, copies, request)
-            quotas = Quotas.PROMISED if copies.is_returning else context.quotas
+            quotas = Quotas.PROMISED if copies.is_copier else context.quotas  # SET_MIRROR has checked the pass
             context = msgspec.structs.replace(context, is_copier=copies.is_copier, quotas=quotas)
         if context.is_full and txn.watcher is not None:
             refusals.check_room(txn, request)

@@ -82,6 +82,9 @@ def _check_for_mirror(txn: ReadTxn, request: m.CreateSnapshot, living: list[m.Sn
     check_name(request.mirror, m.SNAPSHOT_NAME_BYTES_MAX)
     if any(one.id == request.mirror and request.name not in one.snapshots for one in mirrors.records_of(txn)):
         raise PosixError(errno.ESTALE, "another copier or a takeover has changed the mirror meanwhile")
+    is_of_source = any(one.id == request.mirror and not one.is_read_only for one in mirrors.records_of(txn))
+    if is_of_source and mirrors.overlaps_copy(txn, request.root, request.mirror):  # it could have half of a pass
+        raise PosixError(errno.EBUSY, "the copy of another mirror is at, above or below the source: take that over")
     if sum(one.mirror == request.mirror for one in living) >= m.MIRROR_SNAPSHOTS_MAX:
         raise PosixError(errno.EMLINK, f"the mirror has {m.MIRROR_SNAPSHOTS_MAX} snapshots: remove some")
     above = usage.upwards(txn, request.root)

@@ -12,17 +12,30 @@ import trio
 from harness.in_process.clients import connected
 from harness.in_process.vfs_world import MDS, World, world
 from shoalfs.client.client import AsyncClient
+from shoalfs.client.errors import ungrouped
 from shoalfs.client.mirrors import copy, passes
 from shoalfs.client.mirrors.site import Address, opened
 from shoalfs.client.transfer.report import Options, Report
 from shoalfs.fs.vfs.connection import Cluster
 from shoalfs.mds.client.leader_finder import LeaderFinder
+from shoalfs.mds.client.mirrors import MirrorClient
+from shoalfs.mds.client.snapshots import SnapshotClient
+from shoalfs.mds.messages import ADMIN
+from shoalfs.transport.rpc.client_pool import open_network
+from shoalfs.transport.wire.session import Hello
 
 
 class End(NamedTuple):
     cluster: World
     client: AsyncClient
     address: Address
+    leader: LeaderFinder  # as an operator
+
+
+@asynccontextmanager
+async def operator(cluster):
+    async with ungrouped(open_network(cluster.carriers, Hello(role=ADMIN, name="operator"))) as network:
+        yield LeaderFinder(network, (MDS,), 10_000)
 
 
 @asynccontextmanager
@@ -35,11 +48,13 @@ async def two_sites(path):
         world(path / "west", chunkservers=1, replicas=1) as west,
         connected(east) as in_east,
         connected(west) as in_west,
+        operator(east) as of_east,
+        operator(west) as of_west,
     ):
         await in_east.mkdir("/top", 0o755)
         yield tuple(
-            End(cluster, client, Address(Cluster((MDS,), b"", cluster.carriers), name, "/top"))
-            for cluster, client, name in ((east, in_east, "east"), (west, in_west, "west"))
+            End(cluster, client, Address(Cluster((MDS,), b"", cluster.carriers), name, "/top"), leader)
+            for cluster, client, name, leader in ((east, in_east, "east", of_east), (west, in_west, "west", of_west))
         )
 
 
@@ -61,7 +76,8 @@ class Passes:
 async def mirror(source, target, seen=None):
     """Run passes until one has the present."""
     seen = seen or Passes()
-    await passes.create_copy(source.address, target.address)
+    if not await target.client.exists(target.address.path):
+        await passes.create_copy(source.address, target.address)
     async with opened(target.address, is_copy=True) as to, opened(source.address, is_copy=False) as of:
         for _ in range(3):
             if await passes.run_pass(of, to, seen.settings):
@@ -76,8 +92,9 @@ async def take_over(end, *, keeps=False):
 
 async def state_of(end):
     """The cluster's record, and the names of its snapshots."""
-    async with opened(end.address, is_copy=False) as site:
-        return next(iter(await site.records()), None), {one.name for one in (await site.snapshots.all()).snapshots}
+    root = (await end.client.stat(end.address.path)).ino
+    record = next((one for one in (await MirrorClient(end.leader).all()).mirrors if one.root == root), None)
+    return record, {one.name for one in (await SnapshotClient(end.leader).all()).snapshots}
 
 
 _on_request = ContextVar("on_request", default=None)

@@ -209,7 +209,7 @@ async def run_history(path, chance, rounds):
                 whole, lost = await tree_of(target.client), moments[-1]
                 assert whole in moments, differences(whole, moments[0])
                 users.step = min(steps[at] for at, one in enumerate(moments) if one == whole)
-                source, target, seen = target, source, Passes()
+                source, target, seen = target, source, Passes(deletes=True)
                 await users.work(source, 5)
                 await killed(partial(mirror, source, target, seen), due(chance))
                 await mirror(source, target, seen)
@@ -236,5 +236,5 @@ async def run_history(path, chance, rounds):
 @pytest.mark.long
 @pytest.mark.parametrize("seed", [pytest.param(one, marks=[pytest.mark.release] * (one > 0)) for one in range(24)])
 async def test_copy_equals_source_after_any_changes_and_kills(tmp_path, monkeypatch, seed):
-    monkeypatch.setattr(switch, "_AT_ONCE", (1, 256, 3)[seed % 3])
+    monkeypatch.setattr(switch, "_AT_ONCE", (1, 128, 3)[seed % 3])
     await run_history(tmp_path, random.Random(FIRST_SEED + seed), rounds=8)

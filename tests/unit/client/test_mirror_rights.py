@@ -6,6 +6,7 @@ from harness.in_process.mirrored_sites import mirror, two_sites, watched
 from shoalfs.base.errors import UserError
 from shoalfs.client.client import AsyncClient
 from shoalfs.mds import messages as m
+from shoalfs.mds.leases import holds
 
 pytestmark = pytest.mark.long
 
@@ -26,7 +27,8 @@ async def may_read(end, uid, path):
     return True
 
 
-async def test_former_owner_of_a_directory_reads_no_new_file(tmp_path):
+async def test_former_owner_of_a_directory_reads_no_new_file(tmp_path, monkeypatch):
+    monkeypatch.setattr(holds, "HOLD_S", 0)  # as after a kill
     async with two_sites(tmp_path) as (east, west):
         await east.client.mkdir("/top/d", 0o700)
         await chown(east, "/top/d", 1000)

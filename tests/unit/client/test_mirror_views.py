@@ -9,6 +9,7 @@ from shoalfs.mds.ops.history import snapshots
 
 
 @pytest.mark.long
+@pytest.mark.in_ci("100000")
 @pytest.mark.parametrize("size_bytes", [10, 100_000])
 async def test_copier_outlives_the_view_numbers(tmp_path, monkeypatch, size_bytes):
     """After months, a snapshot has the inode numbers of an earlier one."""

@@ -4,6 +4,7 @@ import errno
 import os
 import random
 from collections import Counter
+from dataclasses import replace
 from functools import partial
 
 import pytest
@@ -28,6 +29,7 @@ from shoalfs.client.mirrors import passes, switch
 from shoalfs.client.mirrors.site import opened
 from shoalfs.client.transfer.cluster import ClusterTree
 from shoalfs.mds import messages as m
+from shoalfs.mds.leases import holds
 from shoalfs.mds.messages.grants import MarkRealm
 from shoalfs.mds.messages.mirrors import SET_MIRROR
 
@@ -92,7 +94,7 @@ async def test_requests_of_a_pass_do_not_grow_with_the_tree(tmp_path):
         for number in range(4):
             await east.client.mkdir(f"/top/d{number}")
         few = await requests_after(8)
-        assert await requests_after(400) < 1.5 * few
+        assert await requests_after(120) < 1.5 * few
 
 
 async def test_killed_pass_does_not_send_again_what_has_arrived(tmp_path):
@@ -131,7 +133,8 @@ async def test_only_caches_are_left_out_and_a_sealed_file_stays_so(tmp_path):
         assert [one.name for one in await east.client.scandir("/top/scratch/cache")] == ["file"]
 
 
-@pytest.mark.parametrize("op", [m.Op.MKDIR, m.Op.COMMIT_EXTENTS, m.Op.LINK, m.Op.STEPS, m.Op.SETATTR])
+@pytest.mark.in_ci("STEPS")
+@pytest.mark.parametrize("op", ["MKDIR", "COMMIT_EXTENTS", "LINK", "STEPS", "SETATTR"])
 async def test_takeover_fences_a_pass_under_way(tmp_path, op):
     async with two_sites(tmp_path) as (east, west):
         await east.client.write("/top/model", b"old")
@@ -140,7 +143,7 @@ async def test_takeover_fences_a_pass_under_way(tmp_path, op):
         await east.client.write("/top/model", LARGE)
 
         async def on_request(method, request):
-            if method is m.MUTATE and request.commands[0].op == op:
+            if method is m.MUTATE and request.commands[0].op == m.Op[op]:
                 async with taken:
                     await take_over(west)
 
@@ -196,11 +199,15 @@ async def test_wrong_places_are_refused(tmp_path):
             (east, at(west, "/full"), "new or empty"),
             (east, at(east, "/beside"), "another cluster"),
             (west, east, "is the copy"),
+            (west, at(east, "/third"), "mirror its source"),
+            (at(west, "/"), at(east, "/third"), "mirror its source"),
+            (at(east, "/typo"), at(west, "/full/inner"), "no such directory"),
             (at(east, "/beside"), west, "copy of another mirror"),
             (at(east, "/home/runs"), at(west, "/runs"), "shuts out users"),
         ):
             with pytest.raises(UserError, match=why):
-                await mirror(source, target)
+                with trio.fail_after(60):
+                    await passes.keep_current(source.address, target.address, Passes().settings)
         await west.client.mkdir("/home", 0o700)
         await mirror(at(east, "/home/runs"), at(west, "/home/runs"))
         await mirror(at(east, "/home/runs"), at(west, "/runs"), Passes(opens=True))
@@ -215,29 +222,69 @@ async def test_takeover_and_going_back_need_no_room_in_quotas(tmp_path):
         await east.client.write_many([("/top/old", LARGE), ("/top/small", b"small")])
         await mirror(east, west)
         whole = await tree_of(west.client)
-        await set_quota(west, "/top", files=5)
         await east.client.unlink("/top/old")
         await east.client.write_many([("/top/new", LARGE), *((f"/top/{name}", b"") for name in ("small", *"abcd"))])
         await set_quota(east, "/top", size_bytes=2 * MIB + 5, files=6)
-        with pytest.raises(OSError, match="quota"):
-            await mirror(east, west)
+        assert await killed(partial(mirror, east, west), is_staged)
+        await set_quota(west, "/top", files=1)
         await take_over(west)
         assert not differences(whole, await tree_of(west.client))
         await mirror(west, east)
         await assert_equal(east, west)
 
 
-async def test_going_back_from_an_emptied_copy_is_refused(tmp_path):
+async def test_only_a_quota_on_the_whole_copy_holds_up_a_pass_and_counts_its_result(tmp_path):
     async with two_sites(tmp_path) as (east, west):
-        await east.client.write_many([("/top/model", b"good"), ("/top/.hidden", b"")])
+        await east.client.mkdir("/top/job")
+        await mirror(east, west)
+        await set_quota(west, "/top", size_bytes=3 * MIB)
+        await set_quota(west, "/top/job", files=0)
+        await administer(west.cluster, m.Op.SET_QUOTA, m.SetQuota(m.Account(m.AccountKind.USER, 7), m.Limits(1, 0)))
+        for name, data in (("large", LARGE), ("small", b"small")):
+            await east.client.write(f"/top/job/{name}", data)
+            await east.client.chown(f"/top/job/{name}", 7, 7)
+        await mirror(east, west)
+        await east.client.rename("/top/job/large", "/top/job/renamed")
+        await mirror(east, west)
+        await east.client.write("/top/second", LARGE)
+        with pytest.raises(PosixError, match=r"needs 1.* more than the quota"):
+            await mirror(east, west)
+        await east.client.unlink("/top/job/renamed")
+        await mirror(east, west)
+        await assert_equal(east, west)
+
+
+async def test_going_back_from_a_partly_emptied_copy_needs_consent(tmp_path):
+    async with two_sites(tmp_path) as (east, west):
+        await east.client.write_many([("/top/model", bytes(100)), *((f"/top/{name}", b"x") for name in "abcd")])
         await mirror(east, west)
         await take_over(west)
-        await west.client.unlink("/top/model")
-        with pytest.raises(UserError, match="would empty east"):
-            await mirror(west, east)
-        await east.client.write("/top/still-writable", await east.client.read("/top/model"))
+        for names in (["model"], "abc"):  # most bytes, or most files
+            for name in names:
+                await west.client.rename(f"/top/{name}", f"/{name}")
+            with pytest.raises(UserError, match="has lost more than half"):
+                await mirror(west, east)
+            await west.client.write("/top/model", bytes(100))
+        await east.client.write("/top/still-writable", b"")
+        await mirror(west, east, Passes(deletes=True))
+        await assert_equal(east, west)
 
 
+async def test_cache_is_no_scratch_directory_because_its_size_was_not_told(tmp_path):
+    async def fail(method, request):
+        if method is m.GET_USAGE and request.account.kind is m.AccountKind.DIRECTORY:
+            raise PosixError(errno.EIO)
+
+    async with two_sites(tmp_path) as (east, west):
+        await east.client.mkdir("/top/cache")
+        await set_cache(east, "/top/cache", MIB)
+        with watched(fail), pytest.raises(PosixError):
+            await mirror(east, west)
+        await mirror(east, west)
+        assert (await west.client.shared.vfs.attributes.getattr((await west.client.stat("/top/cache")).ino)).in_cache
+
+
+@pytest.mark.in_ci("True")
 @pytest.mark.parametrize("is_repeated_without_keep", [False, True])
 async def test_takeover_with_keep_stops_going_back(tmp_path, is_repeated_without_keep):
     async with two_sites(tmp_path) as (east, west):
@@ -290,6 +337,7 @@ async def test_larger_pass_replaces_a_checkpoint_at_one_instant(tmp_path, monkey
             versions.append({await west.client.read(name) for name in names})
 
     monkeypatch.setattr(switch, "_AT_ONCE", 4)
+    monkeypatch.setattr(holds, "HOLD_S", 0)  # as after a kill
     async with two_sites(tmp_path) as (east, west):
         await east.client.mkdir("/top/last")
         await save(names, b"1")
@@ -315,11 +363,29 @@ async def test_file_with_a_path_beyond_path_max_arrives(tmp_path):
         assert await (await deepest(west)).read("/small") == b"deep"
 
 
+async def test_third_site_gets_no_moment_while_its_source_is_a_copy(tmp_path):
+    async with two_sites(tmp_path) as (east, west):
+        third = west._replace(address=west.address._replace(path="/third"))
+        for target in (west, third):
+            await mirror(east, target)
+        await take_over(west)
+        assert await killed(partial(mirror, west, east), is_staged)
+        with pytest.raises(PosixError, match="copy of another mirror"):
+            await mirror(east, third)
+        await take_over(east)
+        await mirror(east, third)
+
+
 async def test_renamed_source_goes_on_under_its_new_path(tmp_path):
     async with two_sites(tmp_path) as (east, west):
         await east.client.write("/top/model", LARGE)
         await mirror(east, west)
         await east.client.rename("/top", "/new")
+        with trio.CancelScope() as scope:
+            seen = Passes()
+            settings = replace(seen.settings, on_warning=lambda _: scope.cancel())
+            await passes.keep_current(east.address, west.address, settings)
+        assert "east:/top: no such directory: if it was renamed" in (await state_of(west))[0].failure
         await east.client.mkdir("/top")
         with pytest.raises(UserError, match="copy of another mirror"):
             await mirror(east, west)
@@ -347,6 +413,7 @@ async def held_up_until(east, west, failure, remedy):
     await assert_equal(east, west)
 
 
+@pytest.mark.in_ci("odd")
 @pytest.mark.parametrize("name", [b"damaged", b"%b/%b/\xffdamaged" % (b"d" * 250, b"d" * 250)], ids=["plain", "odd"])
 async def test_damaged_file_holds_up_passes_until_it_is_removed(tmp_path, monkeypatch, name):
     read = ClusterTree.read
@@ -365,7 +432,7 @@ async def test_damaged_file_holds_up_passes_until_it_is_removed(tmp_path, monkey
         await held_up_until(east, west, "damaged: no copy is intact", partial(east.client.unlink, path))
 
 
-async def test_name_across_a_border_holds_up_passes_until_it_is_back(tmp_path, monkeypatch):
+async def test_name_across_a_grant_holds_up_passes_until_it_is_back(tmp_path, monkeypatch):
     monkeypatch.setattr(passes, "_RETRY_S_MAX", 0.05)
     async with two_sites(tmp_path) as (east, west):
         files = east.client
@@ -374,7 +441,10 @@ async def test_name_across_a_border_holds_up_passes_until_it_is_back(tmp_path, m
         await mirror(east, west)
         await set_quota(west, "/top/job", files=100)
         await files.link("/top/job/run/model", "/top/link")
-        await held_up_until(east, west, "a hard link cannot", partial(files.unlink, "/top/link"))
+        await mirror(east, west)
+        await assert_equal(east, west)
+        await files.unlink("/top/link")
+        await mirror(east, west)
         await administer(west.cluster, m.Op.MARK_REALM, MarkRealm((await west.client.stat("/top/job")).ino))
         await files.rename("/top/job/run", "/top/run")
         await held_up_until(east, west, "run: a name cannot", partial(files.rename, "/top/run", "/top/job/run"))

@@ -248,7 +248,10 @@ def _wait(reach: Reach, timeout_s: float) -> tuple[MdsStatus, dict[str, Any], li
             awaited = [str(error)]
         else:
             behind = unsettled(found, gaps, group, int(1000 * waited_s), commit_index or found.raft.commit_index)
-            awaited, commit_index = exact["reasons"] or behind, found.raft.commit_index
+            awaited, commit_index = (
+                mirrors.without_problems(exact["reasons"], found.mirrors) or behind,
+                found.raft.commit_index,
+            )
             if not awaited or waited_s >= timeout_s:
                 return found, exact, awaited
         if waited_s >= max(_QUIET_S, said_s + _LINE_S):

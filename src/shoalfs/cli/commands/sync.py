@@ -85,8 +85,10 @@ def sync(
     other = None if from_cluster is None else _access_to(from_cluster, sources[0])
     if every is not None or max_lag is not None:
         if not every or any((include, exclude, update, files_from, part, dry_run, verify, dereference, sources[1:])):
-            raise UserError("sync: a mirror has --every, one SOURCE, and at most --max-lag, --rate, --jobs, --share")
-        options = Options(bytes_per_s=bytes_per_s, jobs=jobs, opens=share)
+            raise UserError(
+                "sync: a mirror has --every, one SOURCE, and at most --max-lag, --rate, --jobs, --share, --delete"
+            )
+        options = Options(deletes=delete, bytes_per_s=bytes_per_s, jobs=jobs, opens=share)
         keep_current(cluster, sources[0], other, target, every, max_lag, options)
     listed = None if files_from is None else read_paths_below(files_from, sources[0])
 

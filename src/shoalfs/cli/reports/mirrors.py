@@ -12,6 +12,12 @@ def problems(found: Sequence[MirrorStatus]) -> list[str]:
     return [_problem(one) for one in found if one.is_late]
 
 
+def without_problems(reasons: Sequence[str], found: Sequence[MirrorStatus]) -> list[str]:
+    """What `shoal status --wait` waits for: the maintenance of one site does not depend on the other."""
+    late = problems(found)
+    return [one for one in reasons if one not in late]
+
+
 def _problem(one: MirrorStatus) -> str:
     if one.role == "taking_over":
         return f"the takeover of {os.fsdecode(one.path)} is unfinished: if it was interrupted, run it again"

@@ -6,7 +6,6 @@ Each step is in the copy's record before it begins, and can be repeated. So any 
 import dataclasses
 import errno
 from collections.abc import Callable
-from contextlib import suppress
 from datetime import UTC, datetime
 from itertools import batched
 from typing import Any
@@ -43,8 +42,8 @@ class Copy:
         self._options = dataclasses.replace(options, keeps_owners=True)
         self._report = report
 
-    async def save(self, marks: tuple[m.SetScratch, ...] = (), **fields: Any) -> None:
-        self.record = await self.site.mirrors.set(replace(self.record, **fields), marks)
+    async def save(self, marks: tuple[m.SetScratch, ...] = (), growth: m.Usage | None = None, **fields: Any) -> None:
+        self.record = await self.site.mirrors.set(replace(self.record, **fields), marks, growth)
 
     def new_name(self) -> str:
         return f"mirror-{self.record.id}-{datetime.now(UTC):%Y-%m-%d-%H%M%S}.{self.record.epoch}"
@@ -56,11 +55,12 @@ class Copy:
 
     async def advance(self, source: Site, old: m.Snapshot | None, new: m.Snapshot) -> None:
         """Apply the difference of two snapshots of the source, and make the result the last whole moment."""
-        await self.save(next_ns=new.created_ns)
         with new_ledger() as ledger:
             plan = Plan(ledger, old, new, source.tree_of(new))
             async for page in source.snapshots.differences(old, new):
                 await plan.add(page)
+            if not self.record.next_ns:
+                await self.save(growth=plan.growth, next_ns=new.created_ns)
             await self._apply(plan, source, await self._whole(), b"%d" % new.created_ns)
         caches = sorted(await source.snapshots.caches(new))
         await self._complete(moment_ns=new.created_ns, left_out=tuple(caches), left_out_count=len(caches), failure="")
@@ -167,8 +167,10 @@ def _described(one: m.Difference) -> tuple[str, bytes] | None:
 
 async def _cache_bytes(site: Site, cache: InodeId) -> int:
     """The size of a cache; 0 if there is none, or no longer."""
-    request = m.GetUsage(site.client.user, m.Account(m.AccountKind.DIRECTORY, cache))
-    with suppress(PosixError):
-        if cache and (quota := (await site.client.shared.session.read(m.GET_USAGE, request)).body.quota):
-            return quota.evict_above_bytes
-    return 0
+    try:
+        quota = (await site.account(cache)).quota if cache else None
+    except PosixError as error:
+        if error.errno not in (errno.ENOENT, errno.ESTALE):
+            raise
+        return 0
+    return quota.evict_above_bytes if quota else 0

@@ -3,7 +3,7 @@
 import errno
 import os
 from collections.abc import Callable
-from contextlib import aclosing, suppress
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -15,7 +15,7 @@ from shoalfs.base.errors import PosixError, ShoalError, UserError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.snapshot_numbers import original
 from shoalfs.client.mirrors.copy import Copy, OnUnsent, moment_of
-from shoalfs.client.mirrors.site import Address, Site, connected, opened
+from shoalfs.client.mirrors.site import Address, Missing, Site, connected, opened
 from shoalfs.client.mirrors.staging import FileFailed
 from shoalfs.client.transfer.cluster import ClusterTree
 from shoalfs.client.transfer.places import permissions_above
@@ -33,7 +33,7 @@ class TakenOver(Exception):
 
 @dataclass(frozen=True)
 class Settings:
-    """``options``: the rate, the jobs, and whether the copy may be in a more open place than the source."""
+    """``options``: the rate, the jobs, ``opens`` for a more open place, and ``deletes`` for going back with less."""
 
     every_s: int
     max_lag_s: int
@@ -62,6 +62,8 @@ async def keep_current(source: Address, target: Address, settings: Settings) -> 
                             await trio.sleep_until(began + settings.every_s * is_current)
                 except (OSError, ShoalError) as error:
                     has_run |= await _note_failure(copy, source, _text(error))
+                    if isinstance(error, Missing) and not has_run:
+                        raise UserError(f"sync: {source}: no such directory") from error
                     raise
         except (OSError, ShoalError) as error:
             if _text(error) != last_failure:
@@ -153,15 +155,16 @@ async def _begin(source: Site, target: Site, settings: Settings, report: Report)
     if origin.is_read_only or (record.role is Role.SOURCE and not goes_back):
         remedy = "swap the two; or, to go back, run `shoal mirror take-over` there first"
         raise UserError(f"sync: {source.address} is the copy of this mirror, and not its source: {remedy}")
+    if not record.epoch:
+        await _check_no_copy(source)
     await _check_place(source, target, is_new=not record.epoch, opens=settings.options.opens)
     copy = Copy(target, record, settings.options, report)
     fields: dict[str, Any] = {"every_s": settings.every_s, "max_lag_s": settings.max_lag_s}
     if goes_back:
         if not (whole := _base(record, origin)) or await target.snapshot(mirror_id, whole) is None:
             raise UserError(f"sync: {_no_base(target).strerror}")
-        if await _looks_empty(source) and not await _looks_empty(target):
-            remedy = "to start again in the old direction, run `shoal mirror forget` at both sites"
-            raise UserError(f"sync: {source.address} is empty, so going back would empty {target.address}: {remedy}")
+        if not settings.options.deletes:
+            await _check_not_emptied(source, origin, target)
         copy.record = replace(copy.record, role=Role.COPY, term=origin.term, whole=whole, moment_ns=origin.moment_ns)
         fields |= copy.undoing() | {"keeps_undone": True, "failure": ""}
     try:
@@ -179,13 +182,22 @@ async def _record(mirror_id: str, role: Role, site: Site, peer: Site) -> Mirror:
     return replace(record, path=os.fsencode(site.address.path), peer_path=os.fsencode(peer.address.path))
 
 
-async def _looks_empty(site: Site) -> bool:
-    """As after `rm -r *`."""
-    async with aclosing(site.client.scan(site.address.path)) as entries:
-        async for one in entries:
-            if not one.name.startswith("."):
-                return False
-    return True
+async def _check_not_emptied(source: Site, origin: Mirror, target: Site) -> None:
+    """After a drill, the copy is emptied to start again. Going back from it would lose what only the old site has."""
+    used = (await source.account(source.root)).usage
+    if any(2 * now < then for now, then in zip((used.size_bytes, used.inodes), origin.taken, strict=True)):
+        raise UserError(
+            f"sync: {source.address} has lost more than half of its files or bytes since it took over: add --delete to "
+            f"remove them from {target.address}, too; or run `shoal mirror forget` at both sites, and start again"
+        )
+
+
+async def _check_no_copy(source: Site) -> None:
+    """The leader would refuse its snapshots."""
+    path = os.fsencode(source.address.path)
+    for one in (await source.mirrors.all()).mirrors:
+        if one.is_read_only and os.path.commonpath((path, b"/" + one.path.lstrip(b"/"))) in (path, one.path):
+            raise UserError(f"sync: {source.address}: {os.fsdecode(one.path)} is a copy: mirror its source instead")
 
 
 def _base(own: Mirror, other: Mirror) -> str:

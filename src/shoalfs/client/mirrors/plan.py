@@ -64,6 +64,7 @@ class Plan:
         self.is_reversed = is_reversed
         self.directories: dict[bytes, Directory] = {}
         self.marks: dict[bytes, tuple[InodeId, bool]] = {}  # the source's inode if it is a cache; whether it is scratch
+        self.growth = m.Usage()
         self._old, self._new = old, new
         self._new_paths: dict[bytes, bytes | None] = {b"": b""}  # of the directories that differ, by their old ones
         self._parents = set[bytes]()
@@ -81,6 +82,8 @@ class Plan:
         for one in page:
             entry, inode = next(entries) if one.new else None, one.new or one.old
             assert inode is not None
+            self.growth.size_bytes += (one.new.used_bytes if one.new else 0) - (one.old.used_bytes if one.old else 0)
+            self.growth.files += (one.new is not None) - (one.old is not None)
             if inode.is_dir:
                 self._add_directory(one, entry)
             else:
@@ -115,6 +118,9 @@ class Plan:
             self.ledger.postpone("removal", Entry(name.path, one.old.mode, mtime_ns=_written_ns(one.old)))
         if entry is None or one.new is None:
             return
+        if one.old and min([one.new.size_bytes, *(first for first, _ in one.ranges)]) >= one.old.size_bytes:
+            staying = _places(one.new_names)
+            self.ledger.mark("kept", (name.path for name in one.old_names if (name.parent, name.name) in staying))
         entry.changed_ns = _written_ns(one.new)
         self.ledger.postpone("file", entry)
         for name in one.new_names:
@@ -149,6 +155,10 @@ class Plan:
     def has_names(self, directory: bytes) -> bool:
         """Whether names come or go there."""
         return directory in self._parents
+
+    def keeps_bytes(self, old: bytes) -> bool:
+        """Whether an old name still leads to the same bytes: the file has only grown, or has other attributes."""
+        return self.ledger.is_marked("kept", old)
 
     def new_path(self, old: bytes) -> bytes | None:
         """Where a directory of the old tree is in the new one; None if it is gone."""

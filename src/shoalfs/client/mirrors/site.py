@@ -32,6 +32,10 @@ Name = tuple[InodeId, bytes]
 """A directory, and a name in it."""
 
 
+class Missing(OSError):
+    """A site has no directory at its path."""
+
+
 class Address(NamedTuple):
     """Where a site is. ``name`` is that of the cluster, for people."""
 
@@ -67,6 +71,10 @@ class Site(NamedTuple):
             raise OSError(errno.ESTALE, f"{self.address}: another directory has taken its place: move it back")
         return taken
 
+    async def account(self, directory: InodeId) -> m.AccountStatus:
+        request = m.GetUsage(self.client.user, m.Account(m.AccountKind.DIRECTORY, directory))
+        return (await self.client.shared.session.read(m.GET_USAGE, request)).body
+
     def tree_of(self, snapshot: m.Snapshot) -> ClusterTree:
         self.client.shared.metadata.enter_snapshot(top := shown(snapshot.view, snapshot.root), snapshot.created_ns)
         tree = ClusterTree(rooted(self.client, top), "/")
@@ -93,8 +101,12 @@ async def opened(address: Address, *, is_copy: bool) -> AsyncIterator[Site]:
     async with ungrouped(open_network(cluster.carriers, hello)) as network:
         leader = LeaderFinder(network, cluster.nodes, START_MS)
         snapshots = SnapshotClient(leader)
-        with os_errors(str(address)):
-            root = await snapshots.directory(os.fsencode(path))
+        try:
+            with os_errors(str(address)):
+                root = await snapshots.directory(os.fsencode(path))
+        except FileNotFoundError as error:
+            remedy = "if it was renamed, start the copier with its new path"
+            raise Missing(errno.ENOENT, f"no such directory: {remedy}", str(address)) from error
         async with connected(cluster, is_copier=is_copy) as client:
             yield Site(address, root, client, snapshots, MirrorClient(leader))
 

@@ -1,7 +1,8 @@
 """The second half of a pass: gives the staged files their names, and takes the old names away.
 
-The renames go to the leader as steps, so up to 256 of them take effect at one instant. For a longer switch, the order
-keeps the promises in between:
+The renames go to the leader as steps, of which up to 256 take effect at one instant. Between those instants, readers of
+the changed directories wait (`mds/leases/holds.py`). If the copier dies, or the switch is very long, the order keeps
+the promises:
 
 1. Directories lose the rights that they will not have.
 2. A directory that moves goes into the stage of its new parent. It comes out when all in it is done, by this same
@@ -11,6 +12,10 @@ keeps the promises in between:
 5. Old names go, the newest first. A directory goes into the stage at once, and is emptied there at the end.
 6. Directories get their new rights.
 
+Files that were overwritten may be one checkpoint, and a removed file beside or above them its old marker. Unless all of
+these *stale* names change at one instant, their old files are *withdrawn* first, the newest first. So a file may be
+missing for a while, but none is old beside a new one.
+
 Each action first looks where its file is, so a switch that was interrupted is simply repeated.
 """
 
@@ -18,10 +23,12 @@ import enum
 import errno
 import os
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import batched, chain, count, groupby
+from functools import partial
+from itertools import batched, chain, count, groupby, islice
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
 from shoalfs.base.errors import from_wire
 from shoalfs.base.ids import InodeId
@@ -35,7 +42,9 @@ from shoalfs.client.transfer.report import Report
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import acl
 
-_AT_ONCE: Final = m.STEPS_TOGETHER_MAX
+_AT_ONCE: Final = m.STEPS_TOGETHER_MAX // 2  # actions, each of at most two steps
+HELD_MAX: Final = 16_384  # actions for which readers wait
+_LATEST_NS: Final = 1 << 64
 
 
 class _Turn(enum.IntEnum):
@@ -55,13 +64,18 @@ class _Turn(enum.IntEnum):
 class _Action(msgspec.Struct, array_like=True):
     """Move what is at the first of ``sources`` to ``name``; with an ``ino``, only that inode. What is at ``name``
     goes, also without any sources: a directory to ``aside``, or without that away. With ``rights``, the directory at
-    that path gets its attributes instead."""
+    that path gets its attributes instead. With ``withdraws``, nothing comes to ``name``."""
 
     name: Name
     aside: Name | None = None
     sources: tuple[Name, ...] = ()
     ino: int = 0
     rights: bytes | None = None
+    withdraws: bool = False
+
+
+_encode: Final = msgspec.msgpack.encode
+_decode: Final = msgspec.msgpack.Decoder(_Action).decode
 
 
 class Switch:
@@ -82,11 +96,14 @@ class Switch:
         await do_each(self._narrow, olds, AT_A_TIME)
         await self._schedule_directories()
         self._schedule_files()
-        decode = msgspec.msgpack.Decoder(_Action).decode
-        for page in _pages(map(decode, self._plan.ledger.noted_in_order(b"switch "))):
-            for is_rights, same in groupby(page, lambda one: one.rights is not None):
-                actions = list(same)
-                await (self._finish([one.rights or b"" for one in actions]) if is_rights else self._rename(actions))
+        self._schedule_withdrawals()
+        hold = partial(self._site.mirrors.hold, self._site.client.shared.session.session)
+        for pages in batched(self._pages_with_withdrawals(), HELD_MAX // _AT_ONCE, strict=False):
+            for page in pages:
+                await hold({one.name[0] for one in page})
+                rights = [one.rights for one in page if one.rights is not None]
+                await (self._finish(rights) if rights else self._rename(page))
+            await hold(())
         stages = [(self._directories[path].ino, self._staging.name) for path in filter(self._plan.has_names, olds)]
         await do_each(
             self._empty, [name for name, left in zip(stages, await self._site.look_up(stages), strict=True) if left]
@@ -117,7 +134,7 @@ class Switch:
         return bytes([turn]) + time_ns.to_bytes(9, signed=True) + next(self._serials).to_bytes(6)
 
     def _add(self, directory: bytes, turn: _Turn, action: _Action, time_ns: int = 0) -> None:
-        self._plan.ledger.note(self._scope(directory) + self._key(turn, time_ns), msgspec.msgpack.encode(action))
+        self._plan.ledger.note(self._scope(directory) + self._key(turn, time_ns), _encode(action))
 
     def _at(self, path: bytes, *, shows: bool) -> _Action:
         """The action that frees a name of the new tree, and with ``shows`` gives it to what is staged for it."""
@@ -149,12 +166,47 @@ class Switch:
                 if self._directories[entry.parent].old is not None:
                     turn = _Turn.SYMLINK if entry.is_symlink else _Turn.FILE
                     self._add(entry.parent, turn, self._at(entry.path, shows=True), entry.changed_ns)
-        for page in ledger.postponed("removal"):
-            for entry in page:
-                parent = plan.new_path(entry.parent)
-                if parent is not None and not ledger.is_marked("new", path := os.path.join(parent, entry.name)):
-                    self._add(parent, _Turn.REMOVAL, self._at(path, shows=False), (1 << 64) - entry.mtime_ns)
-                    self._report.counts["deleted"] += not (entry.is_dir and plan.new_path(entry.path))
+        for entry, path in self._old_names():
+            if not ledger.is_marked("new", path):
+                self._add(
+                    os.path.dirname(path), _Turn.REMOVAL, self._at(path, shows=False), _LATEST_NS - entry.mtime_ns
+                )
+                self._report.counts["deleted"] += not (entry.is_dir and plan.new_path(entry.path))
+
+    def _schedule_withdrawals(self) -> None:
+        ledger, above = self._plan.ledger, set[bytes]()
+        for is_replaced in (True, False):
+            for entry, path in self._old_names():
+                if entry.is_symlink or ledger.is_marked("new", path) != is_replaced:
+                    continue
+                if is_replaced and not self._plan.keeps_bytes(entry.path):
+                    above.update((b"", *ancestors(path)))
+                elif is_replaced or entry.is_dir or os.path.dirname(path) not in above:
+                    continue
+                action = replace(self._at(path, shows=is_replaced), withdraws=True)
+                ledger.mark("changed", [b"%d/%b" % action.name])
+                ledger.note(b"withdraw " + self._key(_Turn.REMOVAL, _LATEST_NS - entry.mtime_ns), _encode(action))
+
+    def _old_names(self) -> Iterator[tuple[Entry, bytes]]:
+        """Those in directories that stay, each with its path in the new tree."""
+        for entry in chain.from_iterable(self._plan.ledger.postponed("removal")):
+            if (parent := self._plan.new_path(entry.parent)) is not None:
+                yield entry, os.path.join(parent, entry.name)
+
+    def _pages_with_withdrawals(self) -> Iterator[list[_Action]]:
+        ledger = self._plan.ledger
+
+        def pages(prefix: bytes) -> Iterator[list[_Action]]:
+            return _pages(map(_decode, ledger.noted_in_order(prefix)))
+
+        def is_stale(action: _Action) -> bool:
+            return ledger.is_marked("changed", b"%d/%b" % action.name)
+
+        stale = list(islice((at for at, page in enumerate(pages(b"switch ")) if any(map(is_stale, page))), 2))
+        for at, page in enumerate(pages(b"switch ")):
+            if len(stale) > 1 and at == stale[0]:
+                yield from pages(b"withdraw ")
+            yield page
 
     # --- doing -------------------------------------------------------------------------------------------------------
 
@@ -193,7 +245,7 @@ class Switch:
             found = [(name, one) for name in action.sources if (one := at[name]) and action.ino in (0, one.ino)]
             if action.sources and not found:
                 continue
-            there = at[action.name]
+            there, found = at[action.name], [] if action.withdraws else found
             if there is not None and there.is_dir and action.aside is not None:
                 move(action.name, action.aside, there, None)
             elif there is not None and (not found or found[0][1].is_dir):
@@ -228,14 +280,15 @@ class Switch:
 def _pages(actions: Iterable[_Action]) -> Iterator[list[_Action]]:
     """What takes effect at one instant. Actions that follow each other in one directory stay together if they can:
     they may replace the files of one checkpoint."""
-    page = list[_Action]()
-    for _, run in groupby(actions, lambda one: one.name[0]):
-        for some in batched(run, _AT_ONCE, strict=False):
-            if len(page) + len(some) > _AT_ONCE:
-                yield page
-                page = []
-            page += some
-    yield page
+    for _, alike in groupby(actions, lambda one: one.rights is None):
+        page = list[_Action]()
+        for _, run in groupby(alike, lambda one: one.name[0]):
+            for some in batched(run, _AT_ONCE, strict=False):
+                if len(page) + len(some) > _AT_ONCE:
+                    yield page
+                    page = []
+                page += some
+        yield page
 
 
 def _is_hidden(path: bytes) -> bool:

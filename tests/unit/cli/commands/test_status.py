@@ -8,7 +8,7 @@ import trio
 
 from shoalfs.cli.commands.status import as_json, ask_settled, assess, redundancy
 from shoalfs.cli.readable import date, size
-from shoalfs.cli.reports import filesystems
+from shoalfs.cli.reports import filesystems, mirrors
 from shoalfs.cli.reports.filesystems import Seen
 from shoalfs.cli.reports.space import trash_reach
 from shoalfs.cli.ui import view
@@ -260,9 +260,10 @@ async def test_a_new_leader_has_time_to_hear_of_each_target(autojump_clock, late
     assert round(trio.current_time()) == seconds
 
 
-def test_late_mirror_degrades_the_cluster():
+def test_late_mirror_degrades_the_cluster_and_is_not_waited_for():
     current = MirrorStatus("id", "copy", False, b"/runs", "east", b"/runs", 1, 42, False, (), 0, "")
     for mirror, word in ((current, "healthy"), (msgspec.structs.replace(current, is_late=True), "degraded")):
         found = msgspec.structs.replace(cluster(UP, UP), mirrors=(mirror,))
         exact = as_json(found, BOTH, assess(found, BOTH), {})
         assert (exact["health"], exact["mirrors"][0]["lag_s"]) == (word, 42)
+        assert mirrors.without_problems([*exact["reasons"], "other"], found.mirrors) == ["other"]
