@@ -56,7 +56,7 @@ class SnapshotClient:
         return made
 
     async def of_mirror(self, mirror: str) -> list[m.Snapshot]:
-        return [one for one in (await self.all()).snapshots if one.mirror == mirror]
+        return [one for one in (await self.all(mirror)).snapshots if one.mirror == mirror]
 
     async def caches(self, snapshot: m.Snapshot) -> list[bytes]:
         """Return the paths, from its root, of the caches whose contents a mirror's snapshot leaves out."""
@@ -70,11 +70,11 @@ class SnapshotClient:
         the earlier one, or None for an empty tree. Raises ESTALE once one of them is removed."""
         return DifferencePages(self._leader, m.Comparison(0 if old is None else old.generation, new.generation))
 
-    async def all(self) -> m.SnapshotListing:
-        """List all snapshots, also those that backups are reading."""
+    async def all(self, mirror: str = "") -> m.SnapshotListing:
+        """List all snapshots, also those that backups are reading; with ``mirror``, at least all of that."""
         found: list[m.Snapshot] = []
         while True:
-            request = m.ListSnapshots(found[-1].generation if found else 0)
+            request = m.ListSnapshots(found[-1].generation if found else 0, mirror)
             page = (await self._leader.call(m.LIST_SNAPSHOTS, request)).body
             found += page.snapshots
             if page.eof:

@@ -227,7 +227,7 @@ class HistoryService:
                 check_name(wanted.name, m.SNAPSHOT_NAME_BYTES_MAX)
                 check_root(txn, wanted.root)
                 if not any(one.name == m.user_name(wanted.name, uid) for one in own):
-                    check_user(txn, wanted, self._batcher.now_ns())
+                    check_user(txn, self._state.history(), wanted, self._batcher.now_ns())
             path = await self._path_of(request.ino)
             made = await self._take_one(call, msgspec.structs.replace(wanted, path=path), payload)
         with self._store.read() as txn:
@@ -329,6 +329,8 @@ class HistoryService:
             elif (expires_ns := rules.expires_ns(snapshot)) is not None and time.time_ns() >= expires_ns:
                 await self._remove(snapshot, "it has expired")
         with self._store.read() as txn:
+            if sum(1 for _ in txn.range(*keys.all_of(b"Y"))) == len(self._state.history().living):
+                return  # without decoding thousands of records in each round
             removed = [one for one in all_snapshots(txn) if one.state is m.SnapshotState.REMOVED]
         for snapshot in removed:
             while snapshot.owner is None or abs(time.time_ns() - snapshot.created_ns) >= _USERS_PAUSE_NS:

@@ -198,6 +198,7 @@ class SnapshotStatus(Message, frozen=True):
 
 class ListSnapshots(Message, frozen=True):
     after: int = 0  # a generation
+    mirror: str = ""  # the others may be left out
 
 
 class SnapshotListing(Message, frozen=True):

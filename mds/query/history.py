@@ -32,7 +32,8 @@ def list_snapshots(txn: ReadTxn, request: m.ListSnapshots) -> m.SnapshotListing:
     """Return a page of the snapshots that are ready. Raises BadMessage."""
     if not 0 <= request.after < keys.U64_MAX:
         raise BadMessage(f"{request.after} is no generation of a snapshot")
-    ready = (one for one in all_snapshots(txn, request.after) if one.state is m.SnapshotState.READY)
+    found = all_snapshots(txn, request.after, containing=request.mirror.encode())
+    ready = (one for one in found if one.state is m.SnapshotState.READY)
     page = tuple(islice(ready, _LISTED_MAX))
     return m.SnapshotListing(
         page, len(page) < _LISTED_MAX, max(0, inodes.load_counters(txn).held_bytes), user_rules(txn)

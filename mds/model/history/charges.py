@@ -9,7 +9,6 @@ A file is charged when it loses its name, and not when its rows are kept, becaus
 """
 
 import errno
-from collections import defaultdict
 from collections.abc import Sequence
 from typing import Final
 
@@ -17,11 +16,11 @@ from msgspec.structs import replace
 
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import InodeId
-from shoalfs.mds.messages import AccountKind, Charge, Inode, Snapshot
+from shoalfs.mds.messages import AccountKind, Charge, Inode, Snapshot, SnapshotState
 from shoalfs.mds.model import quota as quotas
 from shoalfs.mds.model import usage
 from shoalfs.mds.model.history import kept_rows
-from shoalfs.mds.model.history.coverage import History
+from shoalfs.mds.model.history.coverage import History, all_snapshots
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.txn import ReadTxn, Txn
 
@@ -55,20 +54,24 @@ def first(txn: ReadTxn, owner: int, root: InodeId) -> tuple[Charge, ...]:
     return tuple(Charge(account, 0, 0, takes_all=True) for account in accounts[:_ACCOUNTS_MAX])
 
 
+def of_owner(txn: ReadTxn, owner: int) -> list[Snapshot]:
+    """A user's snapshots with their present charges, also the removed ones."""
+    return [one for one in all_snapshots(txn, containing=_of_user(owner)) if one.owner == owner]
+
+
 def check_room(txn: ReadTxn, taken: Sequence[Snapshot], owner: int, root: Inode, now_ns: int) -> None:
-    """Raise EDQUOT unless this user may have another snapshot, beside those of all users."""
-    charged = defaultdict[bytes, list[Charge]](list)
-    for snapshot in taken:
-        for charge in snapshot.charges:
-            charged[charge.account].append(charge)
-    own = [charge.account for snapshot in taken if snapshot.owner == owner for charge in snapshot.charges]
+    """Raise EDQUOT unless this user may have another snapshot, beside those ``taken``, and those of other users."""
+    own = [charge.account for snapshot in taken for charge in snapshot.charges]
     for account in dict.fromkeys((_of_user(owner), *own, *_accounts(txn, root.gid, root.ino))):
         if (quota := usage.quota_of(txn, account)) is None:
             continue
+        found = () if account == _of_user(owner) else all_snapshots(txn, containing=account)
+        others = (one for one in found if one.owner != owner and one.state is not SnapshotState.REMOVED)
+        charged = [charge for one in (*taken, *others) for charge in one.charges if charge.account == account]
         used, tree = usage.load(txn, account), usage.load(txn, usage.of_directory(root.ino))
         amounts = (
-            (sum(one.size_bytes for one in charged[account]), tree.size_bytes - used.size_bytes),
-            (sum(one.files for one in charged[account]), tree.inodes - used.inodes),
+            (sum(one.size_bytes for one in charged), tree.size_bytes - used.size_bytes),
+            (sum(one.files for one in charged), tree.inodes - used.inodes),
         )
         for room, (held, foreign) in zip(quotas.room(txn, account, quota, now_ns), amounts, strict=True):
             if room is not None and held > max(0, room):

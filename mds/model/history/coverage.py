@@ -10,7 +10,7 @@ Sets of snapshots are *masks*: bit i stands for ``History.living[i]``.
 """
 
 import stat
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from itertools import groupby, islice
@@ -51,10 +51,11 @@ def gains_place(before: Inode | None, after: Inode | None) -> bool:
     return before is None or not before.nlink or (before.parent, before.is_scratch) != (after.parent, after.is_scratch)
 
 
-def all_snapshots(txn: ReadTxn, after: int = 0) -> Iterator[Snapshot]:
-    """Yield all snapshots, also those that are pending or removed, the oldest first."""
-    for key, value in txn.range(keys.snapshot(after + 1), keys.all_of(b"Y")[1]):
-        yield records.SNAPSHOT.decode(key, value)
+def all_snapshots(txn: ReadTxn, after: int = 0, containing: bytes = b"") -> Iterator[Snapshot]:
+    """Yield all snapshots, also those that are pending or removed, the oldest first. ``containing``: only those whose
+    stored records have these bytes, which saves decoding thousands."""
+    rows = txn.range(keys.snapshot(after + 1), keys.all_of(b"Y")[1])
+    return (records.SNAPSHOT.decode(key, value) for key, value in rows if containing in value)
 
 
 def load_state(txn: ReadTxn) -> records.HistoryRow:
@@ -96,6 +97,11 @@ class History:
         self._by_way: dict[int, Snapshot] = {}
         self._cached = 0
         self.gaps: dict[tuple[int, bytes, bool], bytes] = {}  # for `view.py`
+
+    def changed(self, snapshot: Snapshot) -> History:
+        """The History with this new record, which is that of a later snapshot or replaces one."""
+        first, end = (find(self._generations, snapshot.generation) for find in (bisect_left, bisect_right))
+        return History((*self.living[:first], snapshot, *self.living[end:]))
 
     def through(self, generation: int) -> int:
         """The snapshots up to this generation."""

@@ -54,7 +54,7 @@ def create_snapshot(txn: Txn, context: Context, request: m.CreateSnapshot) -> m.
     check_root(txn, request.root, may_be_scratch=bool(request.mirror))
     context.check_growth()
     if request.owner is not None:
-        check_user(txn, request, context.now_ns)
+        check_user(txn, history, request, context.now_ns)
     elif len(living) - history.of_users.bit_count() >= m.SNAPSHOTS_MAX:
         raise PosixError(errno.EMLINK, f"the cluster has {m.SNAPSHOTS_MAX} snapshots: remove some")
     next_ino = inodes.load_counters(txn).next_ino
@@ -169,5 +169,5 @@ def _store(txn: Txn, snapshot: m.Snapshot) -> m.Snapshot:
     state = load_state(txn)
     records.HISTORY.store(txn, keys.HISTORY, replace(state, changes=state.changes + 1))
     records.SNAPSHOT.store(txn, keys.snapshot(snapshot.generation), snapshot)
-    recorder.follow(txn)
+    recorder.follow(txn, recorder.recorder_of(txn).history.changed(snapshot))
     return snapshot

@@ -9,7 +9,7 @@ from shoalfs.base.method import Nothing
 from shoalfs.mds import messages as m
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model.history import charges
-from shoalfs.mds.model.history.coverage import all_snapshots, load_state, user_rules
+from shoalfs.mds.model.history.coverage import History, load_state, user_rules
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.context import Context
 from shoalfs.mds.store.txn import ReadTxn, Txn
@@ -23,7 +23,7 @@ def set_user_snapshots(txn: Txn, context: Context, request: m.UserRules) -> Noth
     return Nothing()
 
 
-def check_user(txn: ReadTxn, request: m.CreateSnapshot, now_ns: int) -> None:
+def check_user(txn: ReadTxn, history: History, request: m.CreateSnapshot, now_ns: int) -> None:
     """Raise EPERM, EMLINK, EBUSY or EDQUOT unless the request's owner may have this snapshot."""
     assert request.owner is not None
     rules, root = user_rules(txn), inodes.load(txn, request.root)
@@ -32,15 +32,16 @@ def check_user(txn: ReadTxn, request: m.CreateSnapshot, now_ns: int) -> None:
     if not inodes.is_id(request.owner) or request.owner not in (0, root.uid):
         raise PosixError(errno.EPERM, "the directory is not yours: ask its owner, or an operator")
     name = m.user_name(request.name, request.owner)
-    stored = [one for one in all_snapshots(txn) if one.owner is not None]
+    stored = charges.of_owner(txn, request.owner)
     # One of the same name is pending, and is replaced by this repetition of its request.
     living = [one for one in stored if one.state is not m.SnapshotState.REMOVED and one.name != name]
-    if sum(one.owner == request.owner for one in living) >= rules.count:
+    if len(living) >= rules.count:
         text = f"a user can have {rules.count} snapshots in the whole cluster"
         raise PosixError(errno.EMLINK, f"{text}: remove one (`shoal snapshot list`)")
-    if len(living) >= m.USER_SNAPSHOTS_MAX:
+    replaced = sum(one.state is not m.SnapshotState.REMOVED for one in stored) - len(living)
+    if history.of_users.bit_count() - replaced >= m.USER_SNAPSHOTS_MAX:
         limit = f"the cluster has reached its limit of {m.USER_SNAPSHOTS_MAX} user snapshots"
         raise PosixError(errno.EMLINK, f"{limit}: remove one of yours, or ask an operator to remove some")
-    if sum(one.owner == request.owner for one in stored) >= 2 * rules.count:  # the sweep sets the pace of a loop
+    if len(stored) >= 2 * rules.count:  # the sweep sets the pace of a loop
         raise PosixError(errno.EBUSY, "your removed snapshots are not cleared away yet: try again in a minute")
     charges.check_room(txn, living, request.owner, root, now_ns)

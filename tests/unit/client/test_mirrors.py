@@ -23,6 +23,7 @@ from harness.in_process.mirrored_sites import (
     watched,
 )
 from shoalfs.base.errors import PosixError, UserError
+from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.limits import MIB
 from shoalfs.client.client import rooted
 from shoalfs.client.mirrors import passes, switch
@@ -169,11 +170,13 @@ async def test_takeover_keeps_what_has_arrived_if_told_to(tmp_path):
         assert not (await state_of(west))[1]
 
 
-async def test_second_copier_changes_nothing_and_needed_snapshots_stay(tmp_path):
+async def test_idle_copier_leases_nothing_and_keeps_out_a_second_and_its_snapshots_stay(tmp_path):
     async with two_sites(tmp_path) as (east, west):
         await mirror(east, west)
         async with opened(west.address, is_copy=True) as to, opened(east.address, is_copy=False) as of:
             await passes.run_pass(of, to, Passes().settings)
+            for ino in (ROOT_INODE, of.root):  # with a lease, a cut link would stop the jobs at the source
+                assert of.client.shared.metadata.known(ino) is None
             before = await state_of(east), await state_of(west)
             with pytest.raises(PosixError, match="another copier"):
                 await mirror(east, west)

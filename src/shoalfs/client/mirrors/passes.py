@@ -18,7 +18,6 @@ from shoalfs.client.mirrors.copy import Copy, OnUnsent, moment_of
 from shoalfs.client.mirrors.site import Address, Missing, Site, connected, opened
 from shoalfs.client.mirrors.staging import FileFailed
 from shoalfs.client.transfer.cluster import ClusterTree
-from shoalfs.client.transfer.places import permissions_above
 from shoalfs.client.transfer.report import Options, Report
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.mirrors import Mirror, Role
@@ -213,11 +212,7 @@ def _no_base(site: Site) -> OSError:
 
 async def _check_place(source: Site, target: Site, *, is_new: bool, opens: bool) -> None:
     """The directories above the source protect it, too. The root itself does not count: its owner may open it."""
-    ours, theirs = [
-        [above.for_contents() for above in (await permissions_above(one.client, one.address.path))[1:]]
-        for one in (source, target)
-    ]
-    closed = [one for one in ours if one.is_private]
+    closed, theirs = [one for one in await source.guards() if one.is_private], await target.guards()
     if opens or all(any(guard.uid in (0, one.uid) and guard.is_within(one) for guard in theirs) for one in closed):
         return
     text = (

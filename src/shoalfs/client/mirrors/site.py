@@ -7,11 +7,12 @@ from contextlib import asynccontextmanager
 from typing import Final, NamedTuple
 
 from shoalfs.base.errors import PosixError
-from shoalfs.base.ids import InodeId
+from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.base.snapshot_numbers import shown
 from shoalfs.client.client import AsyncClient, rooted
 from shoalfs.client.errors import os_errors, ungrouped
 from shoalfs.client.left_sessions import directory_of
+from shoalfs.client.permissions import Permissions
 from shoalfs.client.shared import START_MS, Budget, share
 from shoalfs.client.transfer.cluster import ClusterTree
 from shoalfs.client.transfer.entries import is_of_file
@@ -70,6 +71,14 @@ class Site(NamedTuple):
             await self.snapshots.remove(taken)
             raise OSError(errno.ESTALE, f"{self.address}: another directory has taken its place: move it back")
         return taken
+
+    async def guards(self) -> list[Permissions]:
+        """Those of the directories above the root. A lease on these would stop their users while the link is cut."""
+        way: list[m.Inode] = []
+        while not way or way[-1].ino != ROOT_INODE:
+            request = m.GetAttr(way[-1].parent if way else self.root)
+            way.append((await self.client.shared.session.read(m.GETATTR, request)).body.inode)
+        return [Permissions(one.mode, one.uid, one.gid, one.acl).for_contents() for one in way[1:]]
 
     async def account(self, directory: InodeId) -> m.AccountStatus:
         request = m.GetUsage(self.client.user, m.Account(m.AccountKind.DIRECTORY, directory))

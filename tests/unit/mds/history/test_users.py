@@ -265,3 +265,14 @@ def test_older_cluster_stores_nothing_new(md):
         md.do(m.UserRules(0), session=0)
     md.do(m.CreateSnapshot("t", md.shared, b"/", mirror="far", owner=ALICE.uid), session=0)
     assert {(one.mirror, one.owner) for one in md.read(lambda txn, _: list(all_snapshots(txn)), None)} == {("", None)}
+
+
+def test_new_snapshot_decodes_no_records_of_other_users(monkeypatch):
+    md, decoded, decode = Homes(), [], records.Codec.decode
+    md.limit(m.AccountKind.DIRECTORY, md.home[BOB])
+    others = {keys.snapshot(md.take(ALICE).generation) for _ in range(3)}
+    monkeypatch.setattr(records.Codec, "decode", lambda *given: decoded.append(given[1]) or decode(*given))
+    md.remove(md.take(BOB))
+    md.take(BOB)
+    assert decoded
+    assert others.isdisjoint(decoded)
