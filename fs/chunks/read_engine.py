@@ -38,8 +38,10 @@ from shoalfs.fs.chunks.slowness import Done
 from shoalfs.fs.engine.interface import COUNTERS, EXTENT, RANGE, Engine, Module, Result
 from shoalfs.mds.client.session import MdsClient
 from shoalfs.mds.messages import OBJECT_STORE, Extent
+from shoalfs.process.shared_timer import next_period
 from shoalfs.transport.native import loading
 from shoalfs.transport.rpc.path_state import PathState
+from shoalfs.transport.waiting import Bell
 
 log = logging.getLogger("shoal.fs.read_engine")
 
@@ -145,7 +147,7 @@ class ReadEngine:
         self._locating: set[int] = set()  # targets that are being asked where their chunks lie
         self._waiters: dict[int, _Waiter] = {}
         self._tickets = count()
-        self._signalled = trio.Event()
+        self._signalled = Bell()
         chunks.cleartext.on_change = self.native.end_links
         on_disk = chunks.node_cache
         self._misses = None if on_disk is None else NodeCacheMisses(on_disk, self.native, direct=has_page_cache)
@@ -304,7 +306,7 @@ class ReadEngine:
                 waiter.done.set()
 
     def _serve(self, nursery: trio.Nursery) -> None:
-        self._signalled.set()
+        self._signalled.ring()
         for ticket, result in self.native.finished():
             if (waiter := self._waiters.get(ticket)) is not None:
                 waiter.result = result
@@ -321,7 +323,7 @@ class ReadEngine:
 
     async def _look_often(self) -> Never:
         while True:
-            await trio.sleep(_LOOK_S)
+            await next_period(_LOOK_S)
             if self._placement is not None:
                 self.placement()
             self.count()
@@ -340,12 +342,14 @@ class ReadEngine:
         self.native.limit_extra(self._budget.extra_cache_bytes(room_bytes()) if self._has_page_cache else 0)
 
     async def _review_while_busy(self) -> Never:
+        """These waits need no turn of trio's loop, which would cost a reading mount more than all else in Python."""
+        is_busy = False
         while True:
-            await self._signalled.wait()
-            await trio.sleep(_REVIEW_S)
+            if not is_busy:
+                await self._signalled.wait()
+            await next_period(_REVIEW_S)
             self._close_links()
-            if not self.native.review():
-                self._signalled = trio.Event()
+            is_busy = self.native.review()
 
     def _close_links(self) -> None:
         for server, failure in self.native.close_links(IDLE_MS):
