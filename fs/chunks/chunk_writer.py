@@ -16,7 +16,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from functools import cached_property, partial
-from itertools import repeat
+from itertools import filterfalse
 from math import inf
 from typing import Final, NamedTuple
 
@@ -339,8 +339,8 @@ class ChunkWriter:
             size_bytes = sum(map(len, payload))
             one.pieces = Pieces(digest, b"", ((payload, digest),), pool, size_bytes)
             index = turn_of(inode.chunk_bytes, offset_bytes, size_bytes)
-            group, targets, has_room, is_rerouted = await self._choose(pool.id, inode.ino, index, size_bytes)
-            if has_room and targets[0].media != OBJECT_STORE and self._was_full.isdisjoint(group.targets):
+            group, targets, busy, is_rerouted = await self._choose(pool.id, inode.ino, index, size_bytes)
+            if busy is None and targets[0].media != OBJECT_STORE and self._was_full.isdisjoint(group.targets):
                 if is_rerouted:
                     self._counters["puts_rerouted"] += 1
                 one.chunk, one.targets = chunk_id(group.id, sequence), targets
@@ -580,28 +580,31 @@ class ChunkWriter:
         """
         load, began_s = self._loads[pool], trio.current_time()
         while True:
-            group, targets, has_room, is_rerouted = await self._choose(pool, ino, index, size_bytes)
-            has_room = has_room or load.may_overtake(targets, size_bytes)
-            if has_room or any(target in self._failed.now(self._current().target) for target in group.targets):
+            group, targets, busy, is_rerouted = await self._choose(pool, ino, index, size_bytes)
+            if (
+                busy is None
+                or load.may_overtake(targets, size_bytes)
+                or any(target in self._failed.now(self._current().target) for target in group.targets)
+            ):
                 if is_rerouted:
                     self._counters["puts_rerouted"] += 1
                 return group, Owed(None if targets[0].media == OBJECT_STORE else load, targets, size_bytes)
             self.held_back += 1
             try:
-                with trio.move_on_after(min(LOOK_S + (trio.current_time() - began_s) / 4, _LOOK_S_MAX)):
-                    await load.changed.park()
+                now_s = trio.current_time()
+                await load.wait_for_answer(busy, now_s + min(LOOK_S + (now_s - began_s) / 4, _LOOK_S_MAX))
             finally:
                 self.held_back -= 1
 
     async def _choose(
         self, pool: PoolId, ino: InodeId, index: int, size_bytes: int
-    ) -> tuple[PlacementGroup, list[Target], bool, bool]:
+    ) -> tuple[PlacementGroup, list[Target], Target | None, bool]:
         """The group whose turn it is; or the least busy of the next ones, if it has a slow member. Returns it with its
-        targets, whether they have room, and whether it is another. Raises as :meth:`_group`."""
+        targets, the first of them that has no room, and whether it is another. Raises as :meth:`_group`."""
         group, placement, load = await self._group(pool, ino, index), self._placement, self._loads[pool]
         targets, is_rerouted = [target for _, target in placement.targets(group)], False
         if targets[0].media == OBJECT_STORE or len(placement.takers[pool]) <= len(group.targets):  # there is no choice
-            return group, targets, all(map(load.is_in_time, targets)), False
+            return group, targets, next(filterfalse(load.is_in_time, targets), None), False
         if not (slow := load.slow(placement.takers[pool])).isdisjoint(group.targets):
             avoid = {*slow, *self._full.now(placement.target), *self._failed.now(placement.target)}
             others = {
@@ -610,10 +613,12 @@ class ChunkWriter:
             if is_rerouted := bool(others):
                 group, targets = min(others.items(), key=lambda other: sum(map(load.owed_bytes, other[1])))
         if placement.servers[pool] <= len(targets):
-            return group, targets, all(map(load.is_in_time, targets)), is_rerouted
+            return group, targets, next(filterfalse(load.is_in_time, targets), None), is_rerouted
         # Batches need the windows of large chunks. With a smaller one, a chunk beside them would never find room.
-        usual_bytes = CHUNK_BYTES_DEFAULT if self._parts_under_way else 0
-        return group, targets, all(map(load.has_room, targets, repeat(max(size_bytes, usual_bytes)))), is_rerouted
+        has_room = partial(
+            load.has_room, size_bytes=max(size_bytes, CHUNK_BYTES_DEFAULT if self._parts_under_way else 0)
+        )
+        return group, targets, next(filterfalse(has_room, targets), None), is_rerouted
 
     async def _put(
         self, members: list[tuple[int, Target]], copies: Copies

@@ -19,6 +19,7 @@ from shoalfs.base.limits import CHUNK_BYTES_DEFAULT, MIB
 from shoalfs.base.speeds import Gauge, Work, is_slow, typical_rate
 from shoalfs.fs.chunks.slowness import Done
 from shoalfs.mds.messages import Target
+from shoalfs.transport.runner import Parked, park, wake
 
 LOOK_S: Final = 0.05  # the pause between two comparisons
 _SMALL_BYTES: Final = MIB // 2
@@ -53,7 +54,7 @@ def _resting(peers: Sequence[tuple[Gauge, list[Target]]], now_s: float) -> Itera
 
 class WriteLoad:
     def __init__(self) -> None:
-        self.changed = trio.lowlevel.ParkingLot()  # is woken when a request has ended
+        self._waiting: defaultdict[str, Parked] = defaultdict(dict)  # for the end of a request, by server
         self._targets: dict[TargetId, Target] = {}
         self._servers: defaultdict[str, Gauge] = defaultdict(Gauge)
         self._disks: defaultdict[TargetId, Gauge] = defaultdict(Gauge)
@@ -107,8 +108,11 @@ class WriteLoad:
         now_s = trio.current_time()
         for gauge in (self._servers[target.address], self._disks[target.id]):
             gauge.end(size_bytes, now_s, is_stored=is_stored)
-        if self.changed:
-            self.changed.unpark_all()
+        wake(self._waiting[target.address])
+
+    async def wait_for_answer(self, target: Target, deadline_s: float) -> None:
+        """Wait until a request to the target's server ends, at most until the deadline."""
+        await park(self._waiting[target.address], deadline_s)
 
     def slow(self, members: Iterable[Target]) -> set[TargetId]:
         """Return those of the pool's targets that should get no chunk now."""
