@@ -129,7 +129,7 @@ class PendingChanges:
         async with trio.open_nursery() as nursery:
             for part in (self._sender, self._closes, self.late, self._native):
                 nursery.start_soon(part.run)
-            for leases in (self._own.directories, self._own.entries, self.claims, self._recalls):
+            for leases in (self._own.directories, self._own.entries, self._own.siblings, self.claims, self._recalls):
                 nursery.start_soon(leases.run)
 
     def __contains__(self, ino: InodeId) -> bool:
@@ -506,8 +506,8 @@ class PendingChanges:
     def _retire_numbers(self, first: int) -> None:
         self._native.retire_numbers(first)
 
-    def _grant_natively(self, directory: InodeId, is_new: bool) -> None:
-        self._native.grant(directory, is_new)
+    def _grant_natively(self, directory: InodeId) -> None:
+        self._native.grant(directory)
 
     def _hurry_closes(self) -> None:
         self._closes.hurry()

@@ -67,6 +67,7 @@ class WriteRecalls:
         self._releases = core.releases
         self._view = own.view
         self._directories = own.directories
+        self._siblings = own.siblings
         self._session = core.session
         self._cache = core.cache
         self._files = core.files
@@ -128,6 +129,8 @@ class WriteRecalls:
     async def _write_back(self, request: m.WriteBack) -> _Result:
         session, ino, others = self._session, request.ino, request.others
         if ino != m.ALL_WRITES:
+            if self._directories.owns(ino):
+                self._siblings.recalled()
             self._directories.recalled(ino)
             for one in (ino, *others):
                 self._end_leases(one)

@@ -274,20 +274,18 @@ class NativeCreates:
 
     # --- where -------------------------------------------------------------------------------------------------------
 
-    def grant(self, directory: InodeId, is_new: bool) -> None:
+    def grant(self, directory: InodeId) -> None:
         """Let the native extension create files in the directory, under the conditions of :meth:`LocalCreates.make`,
-        except for the name. If there is no room, a directory whose lease ``is_new`` takes the place of the one that was
-        not used for longest."""
+        except for the name. If there is no room, it takes the place of the one that was not used for longest."""
         node = self._handles.node_of(directory)
         if node in self._shared:
             self.revoke(directory)
-        is_full = len(self._granted) == _GRANTS_MAX
-        if node in self._granted or (is_full and not is_new):
+        if node in self._granted:
             return
         inode = self._view.may_make_in(directory)
         if inode is None or inode.size_bytes > _ENTRIES_MAX or not self._may_create_in(inode):
             return
-        if is_full:
+        if len(self._granted) == _GRANTS_MAX:
             self.revoke(next(iter(self._granted.values())).ino)
         names = self._view.names_in(directory)
         takes_steps = self._directories.takes_steps and self._session.takes_steps and is_small(inode)

@@ -68,11 +68,10 @@ class DirectoryLeases:
         queue: ChangeQueue,
         commits: Commits,
         on_page: OnPage,
-        on_leased: Callable[[InodeId, bool], None],
+        on_leased: Callable[[InodeId], None],
+        on_requested: Callable[[m.Inode], None],
     ) -> None:
-        self.takes_steps = (
-            core.settings.takes_steps
-        )  # other changes of names than creates may return before their commit
+        self.takes_steps = core.settings.takes_steps  # not only creates may return before their commit
         self.is_eager = core.settings.is_eager
         self._records = core.records
         self.on_page = on_page
@@ -82,13 +81,15 @@ class DirectoryLeases:
         self._releases = core.releases
         self._queue = queue
         self._on_leased = on_leased  # :meth:`NativeCreates.grant`
+        self._on_requested = on_requested  # :meth:`SiblingLeases.requested`
         self._commits = commits
         self._candidates: OrderedDict[InodeId, _Candidate] = OrderedDict()
         # The time of the last create in each leased directory, the longest ago first.
         self._own: OrderedDict[InodeId, float] = OrderedDict()
         self._left: OrderedDict[InodeId, float] = OrderedDict()  # the same for the last that were released as idle
         self._round_s = 0.0  # the longest time in which a program has come back to one of these
-        self._ungranted: set[InodeId] = set()  # leased directories in which nothing was created yet
+        self._offered: set[InodeId] = set()  # to the extension since the last check; that copies all their names
+        self._doubtful: set[InodeId] = set()  # leased directories whose lease or names may be gone
         self._newest = InodeId(0), 0.0  # the last lease that was requested, and when it came
         self._wanted: dict[InodeId, None] = {}
         self._is_idle = True  # :meth:`run` waits without a timeout
@@ -118,16 +119,18 @@ class DirectoryLeases:
             self._give_back(directory)  # the lease was recalled
         self._keep_at_most(DIRECTORIES_WRITTEN_MAX - 1)
         await self._ask_now(directory)
+        if directory in self._own and (known := self._metadata.known(directory)) is not None:
+            self._on_requested(known)
         return False
 
     async def before_create(self, directory: InodeId) -> None:
         """A file is about to be created in the directory: get its lease first, if a tree is being filled."""
         if self.takes_steps:
             await self.before_change(directory)
-        if directory in self._ungranted:
-            self._ungranted.remove(directory)
-            self._on_leased(directory, True)
-        if directory not in self._new or len(self._own) + len(self._asking) >= DIRECTORIES_WRITTEN_MAX:
+        if directory in self._own and directory not in self._offered:
+            self._offered.add(directory)
+            self._on_leased(directory)  # the extension may have had to pause, or never have had the directory
+        if directory not in self._new or not self.room:
             return
         if self.changes_per_s():
             await self._ask_now(directory)
@@ -135,7 +138,7 @@ class DirectoryLeases:
     async def before_change(self, directory: InodeId) -> None:
         """Names in the directory are about to be changed: if its lease is wanted, wait for it. A listing is not leased
         while a change is on its way, so a directory that is changed without a pause would never be known."""
-        if directory in self._wanted and len(self._own) + len(self._asking) < DIRECTORIES_WRITTEN_MAX:
+        if directory in self._wanted and self.room:
             del self._wanted[directory]
             await self._ask_now(directory)
         if (answered := self._asking.get(directory)) is not None:
@@ -164,6 +167,11 @@ class DirectoryLeases:
         attributes, or of a name in a shared directory."""
         self._last_creates.append(trio.current_time())
 
+    @property
+    def room(self) -> int:
+        """How many more directories can be leased before another has to be released."""
+        return max(0, DIRECTORIES_WRITTEN_MAX - len(self._own) - len(self._asking))
+
     def owns(self, directory: InodeId) -> bool:
         """Whether the lease of the directory is requested, or will be released, here."""
         return directory in self._own or directory in self._asking
@@ -181,6 +189,7 @@ class DirectoryLeases:
         """Another mount wants the directory, and probably the rest of its tree: release those that are idle."""
         if directory not in self._own:
             return
+        self._doubtful.add(directory)
         since_s = trio.current_time() - _BUSY_S
         for other in list(takewhile(lambda one: self._own[one] <= since_s, self._own)):
             if other != directory and other in self._own and other not in self._asking and other not in self._queue:
@@ -197,13 +206,21 @@ class DirectoryLeases:
         """A step has made the directory, with its write lease."""
         self.made_directory(directory)  # the directory may be filled only after the lease is released
         self._adopt(directory)
-        self._on_leased(directory, True)
+        self._on_leased(directory)
+
+    def leased_ahead(self, directory: InodeId) -> None:
+        """The directory was leased and listed because programs are likely to create files there."""
+        if not self.owns(directory) and self._is_usable(directory):
+            self._adopt(directory)
+            self._on_leased(directory)
+
+    def _is_usable(self, directory: InodeId) -> bool:
+        return self._cache.is_complete(directory) and self._metadata.has_write_lease(directory)
 
     def stepped_in(self, directory: InodeId, count: int = 1) -> None:
         """Count ``count`` steps that changed names in the directory, and track the write lease that they imply."""
         if not self.owns(directory) and self._cache.is_complete(directory):
             self._adopt(directory)
-            self._ungranted.add(directory)
         self.made(directory, count)
 
     def _adopt(self, directory: InodeId) -> None:
@@ -232,9 +249,10 @@ class DirectoryLeases:
         if directory in self._own:
             self._own[directory] = now_s
             self._own.move_to_end(directory)
-            if directory not in self._cache.writes:
-                self._work.set()  # the lease was recalled, and has to be released before it can be requested again
-            return  # :meth:`run` checks leased directories regularly
+            if not self._is_usable(directory):
+                self._doubtful.add(directory)
+                self._work.set()  # the lease has to be released before it can be requested again
+            return
         candidate = self._candidates.get(directory)
         # A saturated leader makes each program slow, and would get several times the requests without the lease.
         is_own_tree = candidate is not None and candidate.is_new and self.changes_per_s()
@@ -268,9 +286,8 @@ class DirectoryLeases:
                 self._keep_at_most(DIRECTORIES_WRITTEN_MAX)
             if not self._last_creates or trio.current_time() - self._last_creates[-1] > _IDLE_S:
                 self._round_s = 0.0
-            for directory, used in list(self._own.items()):
-                if directory in self._own and directory not in self._asking:
-                    self._look_at(directory, used)
+            self._release_unused()
+            self._offered.clear()
             if self._own:
                 with trio.move_on_after(_LOOK_S):
                     await self._work.wait()  # set when another lease is wanted
@@ -306,7 +323,7 @@ class DirectoryLeases:
             if not self._cache.is_complete(directory):
                 await self._list(directory)
             await self._metadata.getattr(directory)  # its attributes had no lease while another mount wrote there
-            self._on_leased(directory, True)
+            self._on_leased(directory)
         except ShoalError as error:
             log.debug("directory %d is not leased for writing: %s", directory, error)
         finally:
@@ -333,15 +350,17 @@ class DirectoryLeases:
         candidate = self._candidates.get(directory) or self._count_again(directory, 0.0)
         candidate.not_before = trio.current_time() + _AGAIN_S
 
-    def _look_at(self, directory: InodeId, used: float) -> None:
-        if is_idle := trio.current_time() - used > max(_IDLE_S, 2 * self._round_s):
-            self._left[directory] = used
-            if len(self._left) > DIRECTORIES_WRITTEN_MAX:
-                self._left.popitem(last=False)
-        if is_idle or not (self._cache.is_complete(directory) and self._metadata.has_write_lease(directory)):
-            self._give_back(directory)
-        elif directory not in self._ungranted:
-            self._on_leased(directory, False)
+    def _release_unused(self) -> None:
+        """This looks only at the idle and the doubtful directories, since a busy mount has a thousand others."""
+        since_s = trio.current_time() - max(_IDLE_S, 2 * self._round_s)
+        idle = dict(takewhile(lambda used: used[1] < since_s, self._own.items()))
+        self._left.update(idle)
+        while len(self._left) > DIRECTORIES_WRITTEN_MAX:
+            self._left.popitem(last=False)
+        self._doubtful = {one for one in self._doubtful if one in self._own and not self._is_usable(one)}
+        for directory in (*idle, *self._doubtful.difference(idle)):
+            if directory in self._own and directory not in self._asking:
+                self._give_back(directory)
 
     def _give_back(self, directory: InodeId) -> None:
         """Stop creating files locally in the directory, and release the lease unless it has pending files: then a later
@@ -350,6 +369,5 @@ class DirectoryLeases:
             self._cache.drop_write(directory)  # in a directory that is shared by now, this would only end the claims
         if directory not in self._queue.files.directories:
             self._own.pop(directory, None)
-            self._ungranted.discard(directory)
             self._cache.filled.discard(directory)
             self._releases.add(directory)

@@ -187,6 +187,13 @@ class EntryLeases:
         if self.has_room and directory not in self._until_s and not self._in_use((directory,)):
             await self._request((directory,), ())
 
+    async def ask_with_recalls(self, inos: Iterable[InodeId], count: int) -> list[InodeId]:
+        """Request the write leases of up to ``count`` of these inodes. Returns those that are new."""
+        wanted = self._worth(inos, min(count, m.LEASED_TOGETHER_MAX)) if self.has_room else ()
+        if wanted:
+            await self._request((), wanted, recalls=True)
+        return [ino for ino in wanted if ino in self._cache.writes]
+
     def _count(self) -> int:
         """How many leases this mount is likely to use before they are released."""
         return min(int(self._directories.changes_per_s() * _HELD_S), m.LEASED_TOGETHER_MAX)

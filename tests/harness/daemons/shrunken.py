@@ -63,6 +63,7 @@ PYTHON_LIMITS = {
         "_LOOK_S": (0.02,),
     },
     "fs/pending/ownership/entry_leases.py": {"_HELD_S": (0.02, 0.2), "_LOOK_S": (0.02,)},
+    "fs/pending/ownership/sibling_leases.py": {"REQUESTED_MIN": (1, 2)},
     "fs/pending/queue/step_effects.py": {"_XATTR_FILES_MAX": (1, 3)},
     "fs/pending/calls/native_creates.py": {"_NUMBERS": (2, 6), "_NUMBERS_LEFT": (1,), "_ENTRIES_MAX": (4, 16)},
     "fs/pending/queue/queue_sender.py": {"STEPS_MS": (2, 300)},

@@ -78,6 +78,7 @@ def _fast() -> dict[str, object]:
         "pending.ownership.directory_leases:_WITHIN_S": NEVER_S,
         "pending.ownership.directory_leases:_AGAIN_S": 0.0,
         # Sweeps, leases ahead of a removal, claims with a lookup, strides
+        "pending.ownership.sibling_leases:REQUESTED_MIN": 1,
         "pending.ownership.predictions:REFUSALS_MIN": 1,
         "pending.ownership.predictions:PAUSE_S": NEVER_S,
         "pending.ownership.predictions:_TREE_PAUSE_S": NEVER_S,

@@ -178,6 +178,6 @@ def a_sync_of_the_directory_forgets_the_compiled_part(patch: Patch) -> None:
 @mistake
 def the_compiled_part_makes_files_when_leases_are_over(patch: Patch) -> None:
     patch.setattr(CompiledPart, "believes", lambda self: True)
-    look_at = DirectoryLeases._look_at  # it would give the lease back
-    patch.setattr(DirectoryLeases, "_look_at", lambda self, *which: self._metadata.left_s() and look_at(self, *which))
+    release = DirectoryLeases._release_unused  # it would give the lease back
+    patch.setattr(DirectoryLeases, "_release_unused", lambda self: self._metadata.left_s() and release(self))
     patch.setattr(MetadataCache, "drop_everything", _drops_without_revoking(MetadataCache.drop_everything))

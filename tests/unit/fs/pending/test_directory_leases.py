@@ -14,7 +14,7 @@ from harness.in_process.vfs_world import world
 from shoalfs.base.errors import PeerUnreachable, PosixError
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.fs.pending.calls import native_creates
-from shoalfs.fs.pending.ownership import directory_leases
+from shoalfs.fs.pending.ownership import directory_leases, sibling_leases
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from unit.fs.meta.test_metadata_cache import leased, live_sessions
@@ -77,6 +77,49 @@ async def test_busy_mount_keeps_the_leases_of_directories_that_it_fills_in_turn(
         with trio.fail_after(10):  # less than the longest round
             while one.directories._own:
                 await trio.sleep(0.05)
+
+
+async def made_by_another(cluster, other, count):
+    await leased(other)
+    parent = (await other.vfs.mkdir(ROOT, ROOT_INODE, b"cache", 0o755)).ino
+    directories = [(await other.vfs.mkdir(ROOT, parent, b"%02x" % n, 0o755)).ino for n in range(count)]
+    await other.write_file(b"old", b"old", directories[-1])
+    await other.commits.commit_queue()
+    return directories
+
+
+async def fill_until_siblings_are_leased(one, directories, monkeypatch):
+    monkeypatch.setattr(directory_leases, "_IDLE_S", 1_000)
+    monkeypatch.setattr(sibling_leases, "_PAUSE_S", 1_000)
+    await leased(one)
+    await one.vfs.lookup(ROOT, ROOT_INODE, b"cache")
+    for directory in directories[: sibling_leases.REQUESTED_MIN]:
+        await one.write_file(b"f", b"new", directory)
+    with trio.fail_after(10):
+        while not all(map(one.directories.owns, directories)):
+            await trio.sleep(0.01)
+
+
+async def test_directories_that_another_mount_has_made_are_leased_together(tmp_path, monkeypatch):
+    async with world(tmp_path, chunkservers=1, replicas=1) as cluster, cluster.client() as one, cluster.client() as two:
+        directories = await made_by_another(cluster, two, 40)
+        await fill_until_siblings_are_leased(one, directories, monkeypatch)
+        sent = counted(one)
+        for directory in directories[sibling_leases.REQUESTED_MIN :]:
+            await one.write_file(b"f", b"new", directory)
+        assert not {"mds.lease_write", "mds.lookup", "mds.readdir", "mds.getattr"} & set(sent)
+        with pytest.raises(PosixError) as refused:
+            await one.vfs.mkdir(ROOT, directories[-1], b"old", 0o755)
+        assert refused.value.errno == errno.EEXIST
+        assert [await two.read_file(b"f", directory) for directory in directories] == [b"new"] * 40
+
+
+async def test_name_that_is_made_in_a_directory_that_was_leased_ahead_is_seen(tmp_path, monkeypatch):
+    async with world(tmp_path, chunkservers=1, replicas=1) as cluster, cluster.client() as one, cluster.client() as two:
+        directories = await made_by_another(cluster, two, 12)
+        await fill_until_siblings_are_leased(one, directories, monkeypatch)
+        await two.write_file(b"late", b"theirs", directories[-2])
+        assert await one.read_file(b"late", directories[-2]) == b"theirs"
 
 
 @pytest.mark.long
