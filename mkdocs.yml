@@ -58,7 +58,7 @@ nav:
       - Pools and erasure coding: operations/erasure.md
       - Object stores: operations/object_store.md
       - Kubernetes: operations/kubernetes.md
-      - Mount holder: operations/holder.md
+      - Crashes and upgrades of a mount: operations/holder.md
       - Exporting over NFS: operations/nfs.md
       - Several network ports: operations/ports.md
       - RDMA: operations/rdma.md

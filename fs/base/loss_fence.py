@@ -55,6 +55,9 @@ class LossFence:
     def lost(self, users: Collection[int]) -> None:
         """Changes of these users are lost, after their calls had returned."""
 
+    async def lost_by(self, users: Collection[int], threads: Collection[int]) -> None:
+        """As :meth:`lost`, for changes that these threads have made before a takeover."""
+
     def stores_lost(self, ino: InodeId, users: Collection[int]) -> None:
         """Mapped pages of a file that these users had open were refused, and no call has returned the error."""
 

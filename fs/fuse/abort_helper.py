@@ -1,10 +1,10 @@
 """A program that aborts a mount's connection to the kernel when the mount's process is killed.
 
-    python abort_helper.py PID CONNECTION HOLDER
+    python abort_helper.py PID CONNECTION SUPERVISOR
 
 A thread that waits for a page cannot be killed, and keeps /dev/fuse open (`fs/fuse/kernel_cache.py`). The READ that
-holds the page would then never fail, and the process and all programs on the mount would hang. If the mount has a
-holder, a successor answers that request, so the connection is aborted only if the holder ends, too.
+holds the page would then never fail, and the process and all programs on the mount would hang. If the supervisor
+has /dev/fuse, a successor answers that request, so the connection is aborted only if the supervisor ends, too.
 
 It imports nothing of the package, and holds nothing of the mount.
 """
@@ -26,9 +26,9 @@ _PF_EXITING = 4
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
-def command(device: str, holder_pid: int = 0) -> list[str]:
+def command(device: str, supervisor_pid: int = 0) -> list[str]:
     """The helper's command line for the mount with this major:minor. The mount's main thread must start it."""
-    return [sys.executable, "-I", "-S", __file__, str(os.getpid()), device.partition(":")[2], str(holder_pid)]
+    return [sys.executable, "-I", "-S", __file__, str(os.getpid()), device.partition(":")[2], str(supervisor_pid)]
 
 
 def _open_abort_file(connection: str) -> int:
@@ -58,11 +58,11 @@ def _parent_is_ending() -> bool:
         return False  # the parent is gone, and the signal is pending
 
 
-def _outlives(pid: int, holder_pid: int) -> bool:
-    """Wait until the parent or its holder has ended with all threads. Returns whether the parent is still there. Raises
-    OSError."""
+def _outlives(pid: int, supervisor_pid: int) -> bool:
+    """Wait until the parent or its supervisor has ended with all threads. Returns whether the parent is still there.
+    Raises OSError."""
     ends = select.poll()
-    for one in (pid, holder_pid):
+    for one in (pid, supervisor_pid):
         if (end := _libc.syscall(_PIDFD_OPEN, one, 0)) >= 0:
             ends.register(end, select.POLLIN)
         elif (code := ctypes.get_errno()) == errno.ESRCH:
@@ -74,8 +74,8 @@ def _outlives(pid: int, holder_pid: int) -> bool:
     return os.getppid() == pid
 
 
-def main(pid: str, connection: str, holder: str) -> int:
-    """Wait for the end of the mount's process, and abort its connection unless a holder goes on. Returns an errno."""
+def main(pid: str, connection: str, supervisor: str) -> int:
+    """Wait for the end of the mount's server, and abort its connection unless a successor follows. Returns an errno."""
     signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # a service manager signals all processes
     _libc.prctl(_PR_SET_PDEATHSIG, signal.SIGRTMIN)  # sent when the parent thread ends, whatever other threads do
     try:
@@ -83,7 +83,7 @@ def main(pid: str, connection: str, holder: str) -> int:
         if os.getppid() == int(pid):
             if not _parent_is_ending():  # no signal comes for a thread that ended before the prctl
                 signal.sigwait([signal.SIGRTMIN])
-            if not int(holder) or _outlives(int(pid), int(holder)):
+            if not int(supervisor) or _outlives(int(pid), int(supervisor)):
                 os.write(abort, b"1")
     except OSError as error:
         return error.errno or 1

@@ -17,7 +17,7 @@ from shoalfs.mds.messages import Inode
 
 
 class IncompleteFiles:
-    """``records`` None: there is no holder. Bound: each file is also on the list of losses, or counted there."""
+    """``records`` None: there is no supervisor. Bound: each file is also on the list of losses, or counted there."""
 
     def __init__(self, core: Callable[[], Core], records: Table[InodeId, list[int]] | None) -> None:
         self._core = core

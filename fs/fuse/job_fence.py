@@ -92,7 +92,7 @@ class JobFence(LossFence):
     """Refuses the changes of jobs that have lost earlier ones.
 
     :meth:`run` must be running. ``parts`` returns the parts, which are built on the fence. ``count_changes`` calls
-    :meth:`changed` for the latest changes. ``held`` None: there is no holder.
+    :meth:`changed` for the latest changes. ``held`` None: there is no supervisor.
     """
 
     def __init__(
@@ -102,11 +102,11 @@ class JobFence(LossFence):
         self._parts = parts
         self._count_changes = count_changes
         self._held = held
-        self._fenced = set() if held is None else {Job(*one) for one in held.fenced_jobs.read().get(0, ())}
-        pods = {} if held is None else held.fenced_pods.read().get(0, {})
+        self._fenced = set() if held is None else {Job(*one) for one in held.losses.fenced_jobs.read().get(0, ())}
+        pods = {} if held is None else held.losses.fenced_pods.read().get(0, {})
         # The fenced pods whose containers at risk are all known; the others are fenced as a whole.
         self._pods = {name: FencedPod(*pods[name]) for name in pods.keys() & _names(self._fenced)}
-        self._files = IncompleteFiles(lambda: parts().core, None if held is None else held.incomplete_files)
+        self._files = IncompleteFiles(lambda: parts().core, None if held is None else held.losses.incomplete_files)
         self._update()
         self._round = 0
         self._at_risk: dict[tuple[Job, str], int] = {}  # each job and container, with the round of its last change
@@ -141,20 +141,33 @@ class JobFence(LossFence):
     def lost(self, users: Collection[int]) -> None:
         self._count_changes()
         at_risk = {job for job, _ in self._at_risk}
-        jobs = {job for uid in self._as_callers(users) for job in losers(uid, at_risk)}
-        if new := jobs - self._fenced | self._note_containers(jobs):
+        self._fence({job for uid in self._as_callers(users) for job in losers(uid, at_risk)}, self._at_risk)
+
+    async def lost_by(self, users: Collection[int], threads: Collection[int]) -> None:
+        callers: set[Caller] = set()
+        with trio.move_on_after(_PROC_S):
+            callers = await off_loop(lambda: set(map(_caller_of_thread, threads)))
+        at_risk = {
+            (Job.all_of(uid) if name in ("", job_of(b"", ANY_USER)) else Job(uid, name), container)
+            for uid in self._as_callers(users)
+            for name, container in callers or (Caller(),)
+        }
+        self._fence({job for job, _ in at_risk}, at_risk)
+
+    def _fence(self, jobs: set[Job], at_risk: Collection[tuple[Job, str]]) -> None:
+        if new := jobs - self._fenced | self._note_containers(jobs, at_risk):
             self.losses += 1
             self._set(self._fenced | new)
             self._stop_native_changes()
             log.error("%s lost changes, so further ones get EIO: %s", ", ".join(_names(new)), self._remedy)
 
-    def _note_containers(self, jobs: set[Job]) -> set[Job]:
+    def _note_containers(self, jobs: set[Job], at_risk: Collection[tuple[Job, str]]) -> set[Job]:
         """Record the containers of jobs that have lost changes.
 
         Returns those of which further containers are fenced by that.
         """
         whole, further = {job.name for job in self._fenced} - self._pods.keys(), set()
-        for job, container in self._at_risk:
+        for job, container in at_risk:
             if job not in jobs or job.name in whole:
                 continue
             pod = self._pods.get(job.name, FencedPod([]))
@@ -212,8 +225,8 @@ class JobFence(LossFence):
         self._update()
         self._pods = {name: self._pods[name] for name in self._pods.keys() & _names(fenced)}
         if self._held is not None:
-            self._held.fenced_pods.put_now({0: dict(self._pods)})
-            self._held.fenced_jobs.put_now({0: sorted(fenced)})
+            self._held.losses.fenced_pods.put_now({0: dict(self._pods)})
+            self._held.losses.fenced_jobs.put_now({0: sorted(fenced)})
         self._parts().core.session.renew_soon()
 
     async def run(self, changing_users: Callable[[], Collection[int]]) -> Never:

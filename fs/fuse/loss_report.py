@@ -38,14 +38,9 @@ class LossReport:
         self._paths: LossPaths | None = None
 
     def inherit(self, *, has_lost: bool) -> None:
-        """This process takes a held mount over: with the changes that were stuck, and with the losses."""
+        """This process takes a mount over: with the changes that were stuck, and with the losses."""
         self._noted = unmounting.noted_loss(self._session_file)
         self._has_inherited_loss = has_lost
-
-    def keep_inherited_note(self) -> None:
-        """This process only commits, and what its predecessor had at risk may not all be recorded."""
-        if self._noted:
-            self.add(self._noted)
 
     def add(self, failure: str) -> None:
         """The mount will fail with this reason."""

@@ -7,10 +7,10 @@ The kernel does not wait for any of this; commands that unmount do (`host/unmoun
 Cancelling keeps this order: once the filesystem is mounted, it only requests the unmount.
 The process fails if it has lost anything, or if the kernel has aborted its connection (`fs/fuse/loss_report.py`).
 
-A killed process skips all that, and its holder starts a successor (`fs/holder/process.py`). With the option `holder`
-that takes the mount over. Otherwise it commits the closes and steps that were recorded, and closes the session. If the
-holder is killed too, the next mount at the same point closes the session (`host/previous_session.py`), or it ends after
-its TTL.
+A killed process skips all that, and its supervisor starts a successor (`fs/holder/process.py`), which takes the mount
+over. Before Linux 6.9 it can only commit what was recorded, and a new mount follows. If the
+supervisor is killed too, the next mount at the same point closes the session (`host/previous_session.py`), or it ends
+after its TTL.
 """
 
 import logging
@@ -61,9 +61,8 @@ from shoalfs.fs.fuse.removed_directories import RemovedDirectories
 from shoalfs.fs.fuse.root_inode import find_root
 from shoalfs.fs.fuse.user_reports import UserReports
 from shoalfs.fs.fuse.written_pages import WrittenPages
-from shoalfs.fs.handover.closes import KeptCloses
 from shoalfs.fs.handover.succession import ENDED, HELD_BYTES, Inheritance, Mounted, Succession
-from shoalfs.fs.handover.write_recorder import RECORDER_BYTES_MIN, recorder_bytes_for
+from shoalfs.fs.handover.write_recorder import recorder_bytes_for
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.mappings import Mappings
 from shoalfs.fs.meta.open_handles import OpenHandles
@@ -77,9 +76,9 @@ from shoalfs.fs.vfs.memory_guard import MemoryGuard, keep_heap_while_writing
 from shoalfs.fs.vfs.page_records import PageRecords
 from shoalfs.fs.vfs.parts import Parts
 from shoalfs.fs.vfs.preallocation import Preallocation
-from shoalfs.host import kernel_limits, mountinfo, nfs_exports, shutdown_order, unmounting, wait_settings
+from shoalfs.host import commit_check, kernel_limits, mountinfo, nfs_exports, shutdown_order, unmounting, wait_settings
 from shoalfs.host.mountpoint import IN_CONTAINER
-from shoalfs.host.previous_session import session_file
+from shoalfs.host.previous_session import SessionFile, session_file
 from shoalfs.mds.client.ledger import NoLedger
 from shoalfs.mds.client.session import MdsClient, NoPreviousSession, SessionStart
 from shoalfs.process.config import MOUNT_MEMORY_BYTES_MIN, MountTable
@@ -91,6 +90,7 @@ FSTYPE: Final = "shoalfs"
 _LABEL_CHARS: Final = 400  # characters of the mount point in the name of its session, which has a limit
 START_MS: Final = 30_000  # how long a mount waits for a metadata service that does not respond
 _CLOSING_MS: Final = 3_000  # likewise, for the successor of a dead mount that has nothing to commit
+_REPLACING_MS: Final = 15_000  # for the next mount; `shoal umount` waits twice as long for the end of an attempt
 _REPORT_AFTER_S: Final = 0.5  # an election takes about as long, and is not reported
 _REPORTED_MAX: Final = 8  # different reasons that are reported
 _ABORT_HELPER_S = 2.0  # a helper that fails has done so by then
@@ -102,8 +102,9 @@ _ABORTED: Final = (
     "`shoal doctor` shows), so calls have failed and stores to mapped files may be lost"
 )
 _UNHELD: Final = (
-    "the holder has ended: the mount continues, but will not survive the end of this process: mount it again"
+    "the supervisor has ended: the mount continues, but will not survive the end of this process: mount it again"
 )
+_CRASH_SHOWN_S: Final = 86_400.0
 _REPORT_AT_END_S = 2.0  # closing the session releases all files anyway
 _READ_AHEAD_KIB = 1024
 _DEFAULT_RECEIVERS_MAX = 8
@@ -127,7 +128,6 @@ class MountOptions:
     cluster_id: bytes = b""
     session_file_path: str = ""  # see host/previous_session.py; empty: the next mount cannot close this session
     start_ms: int = START_MS
-    is_held: bool = False  # a successor serves the programs
     waits: wait_settings.WaitSettings = field(default_factory=wait_settings.read)
     filesystem: str = ""  # "CLUSTER/NAME" of a further one
     machine: str = ""  # as in Cluster
@@ -142,16 +142,8 @@ class MountOptions:
         return int(self.table.memory or 0)
 
     @property
-    def has_holder(self) -> bool:
-        """A mount needs none if all its closes and changes of names wait for their commits."""
-        # failpoint: mount_has_holder
-        return self.is_held or not (self.table.read_only or MountSettings(self.table).durable_close)
-
-    @property
     def recorder_bytes(self) -> int:
         """The memory for copies of written bytes."""
-        if not self.is_held:
-            return RECORDER_BYTES_MIN
         return recorder_bytes_for(processors(), self.memory_bytes or _total_bytes())
 
     @property
@@ -160,7 +152,7 @@ class MountOptions:
             _usual_dirty_bytes() if (given := self.table.dirty_bytes) is None else int(given),
             int(self.table.cache_bytes),
         )
-        outside_bytes = HELD_BYTES + self.recorder_bytes if self.has_holder else 0
+        outside_bytes = HELD_BYTES + (0 if self.table.read_only else self.recorder_bytes)
         if self.memory_bytes:
             return budget.under(self.memory_bytes, outside_bytes=outside_bytes)
         lowered = budget.within(max(_total_bytes(), MOUNT_MEMORY_BYTES_MIN), outside_bytes=outside_bytes)
@@ -207,21 +199,20 @@ async def run(
     task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
 ) -> None:
     """Mount, serve until unmounted or cancelled, unmount. Reports when the filesystem can be used; ``report`` gets what
-    the start waits for. ``inheritance``: from the holder, if it has one. Raises UserError if it cannot mount
+    the start waits for. ``inheritance``: from the supervisor, if it has one. Raises UserError if it cannot mount
     there, ShoalError if no metadata node responds in time, and at the end if anything was lost.
 
     Cancelled: dirty bytes are committed first, unless the cluster takes none for a minute.
     """
     check_libraries()
     name = f"{socket.gethostname()}:{os.getpid()}"
-    shim, kept = loader.shim, None if inheritance is None else takeover.succeed(inheritance, options.recorder_bytes)
-    held = kept if isinstance(kept, Succession) else None
-    if held is not None and not held.programs_go_on and held.steps.is_empty:  # only the session is left to close
-        held.inheritance.tell(ENDED)
-        options = replace(options, start_ms=_CLOSING_MS)
+    shim, held = loader.shim, None
+    if inheritance is not None:
+        held = takeover.succeed(inheritance, options.recorder_bytes, records_streams=options.table.holder)
+        options = _for_successor(options, held)
     handles = held.handles if held else OpenHandles(shim, mappings=Mappings(is_recording=True))
     kernel = KernelCache(handles.invalidator.contents, shim.is_reading, shim.spare)
-    has_place = options.session_file_path and inheritance is None  # otherwise the holder has the file
+    has_place = options.session_file_path and inheritance is None  # otherwise the supervisor has the file
     place = session_file(options.session_file_path) if has_place else nullcontext()
     fence, lost = LossFence(), LossList(time.time_ns, None if held is None else held.losses)
     if options.table.after_loss == "fence":
@@ -230,11 +221,11 @@ async def run(
     def make_parts(session: MdsClient, chunks: ChunkClient) -> Parts:
         engine = ReadEngine(session, chunks, options.budget, has_page_cache=True, read_ahead_end=shim.read_ahead_end)
         return Parts(
-            session, chunks, handles, kernel, options.settings, shim, kept, engine=engine, fence=fence, losses=lost
+            session, chunks, handles, kernel, options.settings, shim, held, engine=engine, fence=fence, losses=lost
         )
 
     losses = LossReport(options.mountpoint, options.session_file_path)
-    async with _until_cancelled(losses.raise_if_failed, inheritance) as end:
+    async with _until_cancelled(losses.raise_if_failed, held) as end:
         _inherit_losses(options, held, losses, end, report)
         with place as previous:
             async with connect(
@@ -247,17 +238,43 @@ async def run(
                     options.start_ms,
                     _start_reporter(report, options.start_ms),
                     (previous or NoPreviousSession()) if inheritance is None else inheritance.previous,
-                    NoLedger() if kept is None else kept.requests,
+                    NoLedger() if held is None else held.requests,
                     is_hard=True,
                 ),
                 partial(_end_removed, options, inheritance),
             ) as connection:
+                connection.calls.owner.crash = _for_a_day(inheritance.crash if inheritance else "")
                 load: JobLoad = JobLoad(shim, connection.meters, fence)
                 with REGISTRY.reading(partial(metrics.of_mount, connection.parts, options.budget.dirty_bytes)):
-                    mount = _Mount(options, handles, kernel, kept, end, losses, task_status)
+                    mount = _Mount(options, handles, kernel, held, end, losses, task_status)
                     await (_commit_left(mount, connection.parts) if mount.is_dead else _serve(mount, connection, load))
         if inheritance is not None:
             inheritance.tell(ENDED)
+
+
+def _for_a_day(text: str) -> Callable[[], str]:
+    until_s = trio.current_time() + _CRASH_SHOWN_S
+    return lambda: text if trio.current_time() < until_s else ""
+
+
+def _for_successor(options: MountOptions, held: Succession) -> MountOptions:
+    """The options with the time for which this process waits for the cluster. Its supervisor tries again after that."""
+    inheritance = held.inheritance
+    if not (held.programs_go_on or held.has_changes):  # only the session is left to close
+        _leave_session(options, inheritance)
+        inheritance.tell(ENDED)
+        return replace(options, start_ms=_CLOSING_MS)
+    if inheritance.replaces:
+        _require_dead(options.mountpoint, inheritance)
+        return replace(options, start_ms=_REPLACING_MS)
+    return replace(options, start_ms=START_MS) if inheritance.takeovers else options
+
+
+def _require_dead(point: str, inheritance: Inheritance) -> None:
+    """Raise UserError, and end the supervisor, unless the dead mount is still there."""
+    if not commit_check.is_dead(point):
+        inheritance.tell(ENDED)
+        raise UserError(f"mount: {point}: the dead mount was unmounted meanwhile, so no new one takes its place")
 
 
 def _end_removed(options: MountOptions, inheritance: Inheritance | None) -> None:
@@ -300,19 +317,18 @@ class _End:
 
     asked: trio.Event
     block: trio.CancelScope
-    killed: trio.Event  # its holder has ended, so it does not unmount
 
     def defer(self) -> None:
         self.block.shield = True
 
 
 @asynccontextmanager
-async def _until_cancelled(check: Callable[[], None], inheritance: Inheritance | None) -> AsyncIterator[_End]:
+async def _until_cancelled(check: Callable[[], None], held: Succession | None) -> AsyncIterator[_End]:
     """Yield an object that shows when the mount is asked to end, and cancels the block.
 
     ``check`` is called after the block. What it raises takes the place of a cancellation.
     """
-    end = _End(trio.Event(), trio.CancelScope(), trio.Event())
+    end = _End(trio.Event(), trio.CancelScope())
 
     async def watch() -> None:
         try:
@@ -320,21 +336,18 @@ async def _until_cancelled(check: Callable[[], None], inheritance: Inheritance |
         finally:
             end.asked.set()
 
-    async def heed_holder(inheritance: Inheritance) -> None:
-        """Users know the holder's process id. If they kill it the mount ends, unless it is meant to last."""
-        await inheritance.wait_orphaned()
-        if inheritance.programs_go_on:
-            log.warning(_UNHELD)
-            end_bursts(loader.shim)
+    async def heed_supervisor(held: Succession) -> None:
+        await held.heed_supervisor()
+        if not held.programs_go_on:
+            nursery.cancel_scope.cancel()  # so it gives up if the cluster stays away
             return
-        log.error("the holder has ended: the mount commits what it has, and is dead then: mount it again")
-        end.killed.set()
-        nursery.cancel_scope.cancel()
+        log.warning(_UNHELD)
+        end_bursts(loader.shim)
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(watch)
-        if inheritance is not None:
-            nursery.start_soon(heed_holder, inheritance)
+        if held is not None:
+            nursery.start_soon(heed_supervisor, held)
         with end.block:
             yield end
         check()
@@ -343,25 +356,20 @@ async def _until_cancelled(check: Callable[[], None], inheritance: Inheritance |
 
 @dataclass(frozen=True, slots=True)
 class _Mount:
-    """What all steps of serving need. ``kept`` None: there is no holder."""
+    """What all steps of serving need. ``held`` None: there is no supervisor."""
 
     options: MountOptions
     handles: OpenHandles
     kernel: KernelCache
-    kept: Succession | KeptCloses | None
+    held: Succession | None
     end: _End
     losses: LossReport
     task_status: trio.TaskStatus[None]
 
     @property
-    def held(self) -> Succession | None:
-        """None unless programs can go on after this process."""
-        return self.kept if isinstance(self.kept, Succession) and self.kept.programs_go_on else None
-
-    @property
     def is_dead(self) -> bool:
         """Whether the connection to the kernel has ended with an earlier process."""
-        return isinstance(self.kept, Succession) and not self.kept.programs_go_on
+        return self.held is not None and not self.held.programs_go_on
 
     @property
     def before(self) -> Mounted | None:
@@ -375,13 +383,13 @@ class _Mount:
 class _Handlers(NamedTuple):
     operations: Operations  # handles the requests that pyfuse3 knows
     native: NativeOps  # handles the requests that the native extension passes on
-    make_prompt: Callable[[Callable[[], None]], PromptOps] | None  # takes ``make_way``. None: each request gets a task
+    make_prompt: Callable[[Callable[[], None]], PromptOps]  # takes ``make_way``
 
 
 async def _commit_left(mount: _Mount, parts: Parts) -> None:
     """Commit what the process of a dead mount has recorded. That waits for servers until this one is asked to end."""
-    left = mount.kept
-    assert isinstance(left, Succession)
+    left = mount.held
+    assert left is not None
 
     async def commit() -> None:
         await left.commit_steps()
@@ -390,7 +398,6 @@ async def _commit_left(mount: _Mount, parts: Parts) -> None:
         await parts.pending.wait_accepted(partial(trio.sleep, _LOOK_S))
         mount.end.asked.set()
 
-    mount.losses.keep_inherited_note()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(parts.run)
         left.restore(parts, nursery)
@@ -400,7 +407,16 @@ async def _commit_left(mount: _Mount, parts: Parts) -> None:
         nursery.start_soon(commit)
         await mount.end.asked.wait()
         await mount.losses.commit_last(parts)
+        _leave_session(mount.options, left.inheritance)
         nursery.cancel_scope.cancel()
+
+
+def _leave_session(options: MountOptions, inheritance: Inheritance) -> None:
+    """End the process here if the dead mount is still there. Its session then shows it in `shoal status`, until the
+    next mount at this point closes that, or `shoal umount` does."""
+    if isinstance(inheritance.previous, SessionFile) and commit_check.is_dead(options.mountpoint):
+        inheritance.tell(ENDED)
+        os._exit(0)
 
 
 async def _serve(mount: _Mount, connection: Connection, load: JobLoad) -> None:
@@ -412,8 +428,6 @@ async def _serve(mount: _Mount, connection: Connection, load: JobLoad) -> None:
     async with trio.open_nursery() as nursery:
         nursery.start_soon(parts.run)
         nursery.start_soon(mount.losses.watch, parts)
-        if isinstance(mount.kept, KeptCloses):
-            nursery.start_soon(mount.kept.run)
         nursery.start_soon(written.run)
         nursery.start_soon(kernel.run)
         nursery.start_soon(load.run)
@@ -516,10 +530,10 @@ def _handlers(
         native.flags |= InitFlags.REQUEST_TIMEOUT
         nursery.start_soon(abandoned.answer_within, options.waits.answer_s)
     if mount.held is not None:
-        takeover.record_requests(mount.held, operations, native, vfs.listings)
+        takeover.record_requests(mount.held, operations, native)
     timed = metrics.time_prompt if REGISTRY.is_timing else None
-    make_prompt = partial(PromptOps, loader.shim, vfs, fence, bursts, credentials, pages, root, timed)
-    return _Handlers(operations, native, make_prompt if mount.held is None else None)
+    make_prompt = partial(PromptOps, loader.shim, vfs, fence, bursts, credentials, pages, root, timed, mount.held)
+    return _Handlers(operations, native, make_prompt)
 
 
 async def _answer_kernel(mount: _Mount, parts: Parts, root: Root, handlers: _Handlers, written: WrittenPages) -> None:
@@ -529,8 +543,11 @@ async def _answer_kernel(mount: _Mount, parts: Parts, root: Root, handlers: _Han
     if REGISTRY.is_timing:
         metrics.time_handlers(operations)
     mount.end.defer()
-    if isinstance(mount.kept, KeptCloses):
-        mount.kept.began(root.ino)
+    if held is not None and before is None:
+        if held.inheritance.replaces:  # as late as this, or programs would use the directory below
+            _require_dead(options.mountpoint, held.inheritance)
+            await _unmount(options.mountpoint, "-z")
+        held.begins(root.ino)
     resumed = None if held is None or before is None else takeover.Resumed(held, operations, fuse_options(options))
     ours = written.device = _begin(options, operations) if resumed is None else resumed.ours
     try:
@@ -553,20 +570,17 @@ async def _answer_kernel(mount: _Mount, parts: Parts, root: Root, handlers: _Han
                 return
             await _complete_mount(options)
             if held is not None:
-                takeover.began(held, Mounted(operations.init_body, ours, root.ino, options.table.no_lock), descriptor)
+                mounted = Mounted(operations.init_body, ours, root.ino, options.table.no_lock)
+                takeover.began(held, mounted, descriptor, must_survive=options.table.holder)
             log.info("%s is mounted", options.mountpoint)
 
         async with mount.guarding():
-            prompt = None if make_prompt is None else make_prompt(loop.make_way)
-            await _serve_kernel(mount, ours, native.running(prompt), begun, loop.ended, parts)
+            await _serve_kernel(mount, ours, native.running(make_prompt(loop.make_way)), begun, loop.ended, parts)
     finally:
         with trio.CancelScope(shield=True):
             await kernel.detach()
-            stays = mount.end.killed.is_set()  # or programs would write into the directory below
-            pyfuse3.close(unmount=not stays and resumed is None and _is_on_top(options.mountpoint, ours))
-            if not stays and _is_on_top(
-                options.mountpoint, ours
-            ):  # libfuse leaves a mount whose connection was aborted
+            pyfuse3.close(unmount=resumed is None and _is_on_top(options.mountpoint, ours))
+            if _is_on_top(options.mountpoint, ours):  # libfuse leaves a mount whose connection was aborted
                 await _unmount(options.mountpoint, "-z")
 
 
@@ -601,7 +615,7 @@ async def _serve_kernel(
             await mount.end.asked.wait()
             if not ended.is_set() and not await until_stalled(partial(_collect_stores, mount, parts), backlog):
                 mount.losses.add("stores to mapped files may be lost: the kernel could not write them back")
-            elif not mount.end.killed.is_set() and _is_on_top(mountpoint, ours):
+            elif _is_on_top(mountpoint, ours):
                 await until_stalled(partial(_unmount, mountpoint), backlog)
             nursery.cancel_scope.cancel()
 
@@ -618,9 +632,12 @@ async def _serve_kernel(
         nursery.start_soon(drain)
         nursery.start_soon(serve)
         nursery.start_soon(unmount)
-        if ours:
-            nursery.start_soon(_run_abort_helper, ours, 0 if mount.held is None else mount.held.inheritance.holder_pid)
         await begun()
+        if ours:
+            held = mount.held
+            nursery.start_soon(
+                _run_abort_helper, ours, held.inheritance.supervisor_pid if held and held.survives else 0
+            )
         mount.task_status.started()
 
 
@@ -633,13 +650,13 @@ async def _collect_stores(mount: _Mount, parts: Parts) -> Literal[True]:
     return True
 
 
-async def _run_abort_helper(device: str, holder_pid: int) -> None:
+async def _run_abort_helper(device: str, supervisor_pid: int) -> None:
     """Run the helper until cancelled.
 
     This uses Popen because trio would start it from a worker thread, and the helper would take the end of that thread
     for the end of the mount.
     """
-    command, nothing = abort_helper.command(device, holder_pid), subprocess.DEVNULL
+    command, nothing = abort_helper.command(device, supervisor_pid), subprocess.DEVNULL
     try:
         process = subprocess.Popen(command, stdin=nothing, stdout=nothing, stderr=nothing, cwd="/", process_group=0)  # noqa: ASYNC220 - see above
         try:

@@ -6,6 +6,8 @@ something else. That one goes to the ordinary handlers, which can answer all of 
 
 No other Python code runs during such a **series**, and the native extension creates nothing. So unlinks form runs
 (`fs/pending/calls/unlink_run.py`), and a listing that is requested again at once gets the same reply.
+
+A request that the kernel sends again is left to the ordinary handlers, which know what a predecessor has done for it.
 """
 
 from collections.abc import Callable
@@ -18,11 +20,14 @@ from shoalfs.fs.base.root import Root
 from shoalfs.fs.fuse.bursts import Bursts
 from shoalfs.fs.fuse.credentials import CredentialsCache
 from shoalfs.fs.fuse.readdirplus import DirectoryPages, Part
+from shoalfs.fs.handover.requests import RESENT
+from shoalfs.fs.handover.succession import Succession
 from shoalfs.fs.native import protocol as wire
 from shoalfs.fs.native.interface import RawRequest, Shim
 from shoalfs.fs.native.protocol import Opcode
 from shoalfs.fs.vfs.directory_stream import Listing
 from shoalfs.fs.vfs.vfs import Vfs
+from shoalfs.mds.messages import Op
 
 SERIES_S: Final = 0.002  # of one series or several; then other tasks get a turn
 
@@ -40,7 +45,7 @@ class PromptOps:
     """Answers the requests of a walk or a removal without a task.
 
     Only for mounts that count no references of the kernel. ``timed`` gets the opcode and the duration of each request.
-    ``make_way``: :meth:`RequestLoop.make_way`.
+    ``held`` None: nothing is recorded. ``make_way``: :meth:`RequestLoop.make_way`.
     """
 
     def __init__(
@@ -53,8 +58,10 @@ class PromptOps:
         pages: DirectoryPages,
         root: Root,
         timed: Callable[[int, float], None] | None,
+        held: Succession | None,
         make_way: Callable[[], None],
     ) -> None:
+        self._held = held
         self._shim = shim
         self._vfs = vfs
         self._who = credentials.cached
@@ -94,7 +101,7 @@ class PromptOps:
         """Answer a request if that needs no wait. Returns the first request that is not answered, if it is known."""
         opcode, began_s = request[0], perf_counter()
         try:
-            reply = self._handlers[opcode](request) if opcode in self._handlers else None
+            reply = self._handlers[opcode](request) if opcode in self._handlers and request[1] < RESENT else None
         except Exception as error:
             errno_of(Opcode(opcode).name.lower(), f"inode {request[2]}", error)  # logs it
             return request
@@ -117,9 +124,11 @@ class PromptOps:
         removal = self._vfs.removals.of(self._ino(node), process)
         unlink, reply, timed, place = run.unlink, self._shim.reply_and_peek, self._timed, first[2:6]
         try:
-            while request is not None and request[0] == _UNLINK and request[2:6] == place:
+            while request is not None and request[0] == _UNLINK and request[2:6] == place and request[1] < RESENT:
                 began_s = perf_counter()
-                if (began_s > until_s and request is not first) or (at_ns := unlink(request[-1][:-1], removal)) is None:
+                if began_s > until_s and request is not first:
+                    break
+                if (at_ns := unlink(request[-1][:-1], removal, request[1])) is None:
                     break
                 if timed is not None:
                     timed(_UNLINK, perf_counter() - began_s)
@@ -137,10 +146,13 @@ class PromptOps:
         _, _, node, uid, gid, pid, body = request
         if (who := self._who(pid, uid, gid)) is None:
             return None
-        return wire.opened(self._vfs.opendir(who, self._ino(node), wire.open_flags(body), pid))
+        number = self._vfs.opendir(who, self._ino(node), wire.open_flags(body), pid)
+        if self._held is not None:
+            self._held.record_directory(number, request[1])
+        return wire.opened(number)
 
     def _releasedir(self, request: RawRequest) -> bytes:
-        self._vfs.releasedir(wire.handle(request[-1]))
+        (self._vfs.releasedir if self._held is None else self._held.release_directory)(wire.handle(request[-1]))
         return b""
 
     def _rmdir(self, request: RawRequest) -> bytes | None:
@@ -148,8 +160,12 @@ class PromptOps:
         self._listed = None
         if not self._may_change(pid) or (who := self._who(pid, uid, gid)) is None:
             return None
-        if (process := self._process(pid)) is None or not self._vfs.rmdir_now(who, self._ino(node), body[:-1], process):
+        if (process := self._process(pid)) is None:
             return None
+        if (removed := self._vfs.rmdir_now(who, self._ino(node), body[:-1], process)) is None:
+            return None
+        if self._held is not None:
+            self._held.requests.removed_at_once(request[1], Op.RMDIR, removed)
         self._bursts.count(pid)
         return b""
 

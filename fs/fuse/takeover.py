@@ -19,12 +19,8 @@ from shoalfs.fs.fuse.binding import loader, pyfuse3
 from shoalfs.fs.fuse.handlers import Operations
 from shoalfs.fs.fuse.kernel_cache import KernelCache, resend_requests
 from shoalfs.fs.fuse.raw_handlers import Handler, NativeOps
-from shoalfs.fs.handover.closes import KeptCloses
-from shoalfs.fs.handover.handles import OpenDirectory
-from shoalfs.fs.handover.requests import RESENT
 from shoalfs.fs.handover.succession import Inheritance, Mounted, Succession
 from shoalfs.fs.native import protocol as wire
-from shoalfs.fs.vfs.directory_stream import DirectoryStreams
 
 _HEADER: Final = struct.Struct("=IIQ24x")  # struct fuse_in_header: length, opcode, number
 _INIT: Final = 26  # FUSE_INIT
@@ -42,23 +38,22 @@ def can_resend(init: bytes) -> bool:
     return len(init) >= _UPPER_FLAGS.size and bool(_UPPER_FLAGS.unpack_from(init)[0] & _HAS_RESEND)
 
 
-def succeed(inheritance: Inheritance, recorder_bytes: int) -> Succession | KeptCloses:
+def succeed(inheritance: Inheritance, recorder_bytes: int, *, records_streams: bool) -> Succession:
     """Begin the records of this process, with what its predecessor has left."""
-    if not (inheritance.programs_go_on or inheritance.takeovers):
-        return KeptCloses(inheritance, loader.shim)
-    held = Succession(inheritance, loader.shim, loader.shim, recorder_bytes)
+    held = Succession(inheritance, loader.shim, loader.shim, recorder_bytes, records_streams=records_streams)
     loader.shim.keep_opens(held.handles.natively.memory)
     return held
 
 
-def began(held: Succession, mounted: Mounted, device: int) -> None:
-    """The first process has mounted. Raises UserError if no other could take over."""
-    if not can_resend(mounted.init):
+def began(held: Succession, mounted: Mounted, device: int, *, must_survive: bool) -> None:
+    """The first process has mounted. With ``must_survive`` it raises UserError if no other could serve its programs."""
+    survives = can_resend(mounted.init)
+    if must_survive and not survives:
         raise UserError(
             "mount: -o holder: this kernel cannot send requests again (FUSE_NOTIFY_RESEND): "
             "use Linux 6.9 or later, or mount without the option"
         )
-    held.began(mounted, device)
+    held.began(mounted, device if survives else None)
 
 
 def attach(held: Succession, kernel: KernelCache, allow_names: Callable[[Root, bytes], None]) -> None:
@@ -92,7 +87,7 @@ class Resumed:
         self._as_kernel.close()
 
 
-def record_requests(held: Succession, operations: Operations, native: NativeOps, listings: DirectoryStreams) -> None:
+def record_requests(held: Succession, operations: Operations, native: NativeOps) -> None:
     """Wrap the handlers, so that they apply a request once and their handles are recorded. Nothing here waits after a
     handler has returned: its reply is right in that step only."""
     for name in _RECORDED:
@@ -102,12 +97,9 @@ def record_requests(held: Succession, operations: Operations, native: NativeOps,
     open_directory, release = operations.opendir, operations.release
 
     async def opendir(inode: int, ctx: pyfuse3.RequestContext) -> int:
-        unique = _unique()
-        held.comes_again(unique)
+        held.comes_again(unique := _current()[1])
         number = await open_directory(inode, ctx)
-        listing = listings.get(number)
-        held.handles.directories.put(number, OpenDirectory(unique & ~RESENT, listing.ino, listing.who))
-        held.handles.directories.commit()
+        held.record_directory(number, unique)
         return number
 
     async def releasedir(fh: int) -> None:
@@ -124,18 +116,18 @@ def record_requests(held: Succession, operations: Operations, native: NativeOps,
         setattr(operations, name, handler)
 
 
-def _unique() -> int:
-    """The number of the current request. Must be called before the first await."""
+def _current() -> tuple[int, int, int, bytes, int]:
+    """As :meth:`Shim.current`. Must be called before the first await."""
     current = loader.shim.current()
     assert current, "the native extension is gone"
-    return current[1]
+    return current
 
 
 def _once(held: Succession, handler: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[Any]]:
     async def handle(*arguments: Any) -> Any:
-        unique = _unique()
+        _, unique, _, _, thread = _current()
         held.comes_again(unique)
-        with held.requests.answering(unique):
+        with held.requests.answering(unique, thread):
             return await handler(*arguments)
 
     return handle

@@ -104,7 +104,8 @@ class KeptBuffered(KeptGrants):
     def opened(self, buffered: Buffered, inode: m.Inode, unique: int = 0) -> None:
         access, appends = buffered.flags & os.O_ACCMODE, bool(buffered.flags & os.O_APPEND)
         read, write, is_direct = access != os.O_WRONLY, access != os.O_RDONLY, bool(buffered.flags & os.O_DIRECT)
-        self._files.handles.files.put(buffered.handle, OpenFile(unique, inode, read, write, appends, False, is_direct))
+        opened = OpenFile(unique, inode, read, write, appends, False, is_direct, (buffered.uid,))
+        self._files.handles.files.put(buffered.handle, opened)
 
     def committed_unopened(self, ino: InodeId) -> None:
         self._committed_unopened.append(ino)
@@ -118,13 +119,13 @@ class KeptBuffered(KeptGrants):
                     self._files.unsynced.remove(ino)
             self._committed_unopened.clear()
 
-    def take_left(self, steps: KeptSteps, *, programs_go_on: bool) -> None:
-        """Record the files that the predecessor had not taken over, as if it had. Open ones need their programs."""
+    def take_left(self, steps: KeptSteps) -> None:
+        """Record the files that the predecessor had not taken over, as if it had."""
         taken, granted, shared = self._last_taken.read().get(0, ()), self._granted.read(), self._shared.read()
         number, creators = steps.last_number(), self._creators.read()
         with self.taking([buffered.ino for buffered, _, _ in self._left]):
             for left, unique, opcode in sorted(self._left, key=lambda left: left[0].directory_ns):
-                if left.ino in taken or not (programs_go_on or left.is_flushed):
+                if left.ino in taken:
                     continue
                 directory = granted[left.parent_node]
                 claimed_ns = max(directory.ctime_ns, left.directory_ns) if left.parent_node in shared else None
@@ -135,8 +136,7 @@ class KeptBuffered(KeptGrants):
                 steps.put(number, RecordedFile(request, buffered.leased_ns, buffered.is_flushed))
                 steps.leasing((buffered.ino,))
                 self.filled(buffered, inode)
-                if programs_go_on:
-                    self._inherit_request(buffered, inode, unique, opcode)
+                self._inherit_request(buffered, inode, unique, opcode)
                 if (origin := granted.get(buffered.origin_node)) is not None:
                     number += 1
                     steps.put(number, RecordedStep(buffered.dating_step(origin.ino), (origin,)))

@@ -15,6 +15,7 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from shoalfs.base.ids import InodeId
+from shoalfs.fs.base.loss_fence import ANY_USER
 from shoalfs.fs.handover import requests
 from shoalfs.fs.handover.locks import LockRecords
 from shoalfs.fs.handover.records import Records, Table
@@ -54,6 +55,7 @@ class OpenFile(NamedTuple):
     append: bool
     sync: bool
     is_direct: bool = False
+    users: tuple[int, ...] = ()  # who had the file open for writing then, if this handle is
 
 
 class OpenDirectory(NamedTuple):
@@ -128,7 +130,9 @@ class KeptHandles(OpenHandles):
     def add_file(self, handle: FileHandle) -> int:
         number = super().add_file(handle)
         unique, inode = requests.current().unique, handle.file.committed_inode
-        self.files.put(number, OpenFile(unique, inode, handle.read, handle.write, handle.append, handle.sync))
+        users = tuple(handle.file.opener.users - {ANY_USER}) if handle.write else ()
+        opened = OpenFile(unique, inode, handle.read, handle.write, handle.append, handle.sync, users=users)
+        self.files.put(number, opened)
         self.files.commit()
         return number
 

@@ -25,7 +25,7 @@ from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import SessionId
 from shoalfs.fs.data.committer import Committer
 from shoalfs.fs.handover.records import Records, Table
-from shoalfs.mds.messages import FOOTPRINTS, Command, Op, Outcome, Progress
+from shoalfs.mds.messages import FOOTPRINTS, Command, Inode, Op, Outcome, Progress, Unlinked
 
 RESENT: Final = 1 << 63  # FUSE_UNIQUE_RESEND of linux/fuse.h, in the number of a request
 APPEND: Final = 0  # in the place of an operation: the commit of an append, whichever operation that is
@@ -50,6 +50,7 @@ class Request:
     """A request of the kernel in progress. ``appends_by``: the committer of the file to which it appends."""
 
     unique: int
+    thread: int = 0
     appends_by: Committer | None = None
     recorded: list[int] = field(default_factory=list)  # the operations whose outcomes are kept until the reply
 
@@ -88,6 +89,10 @@ class Requests:
         for key in [key for key, body in self._inherited.items() if not _is_done(key[1], body)]:
             del self._inherited[key]  # 0.8.0 records these, and its format is that of 0.9.0
             self._outcomes.remove(key)
+        self._last_removal = Table[int, tuple[int, int, Inode]](records, "last removal", int, tuple[int, int, Inode])
+        for unique, op, inode in self._last_removal.read().values():
+            self.inherit(unique, op, msgspec.msgpack.encode(Unlinked(inode)))
+            self._last_removal.remove(0)
         self.continued = SessionId(self._session)
         self._lost = Table[int, None](records, "session lost", int, None)  # has a row while ``is_lost``
         self.is_lost = bool(self._lost.read())
@@ -163,13 +168,18 @@ class Requests:
             self._outcomes.put((request.unique, op), body)
             request.recorded.append(op)
 
+    def removed_at_once(self, unique: int, op: int, inode: Inode) -> None:
+        """As :meth:`applied`, for an unlink or rmdir whose reply is sent before any other such request is handled. Only
+        the last of these can come again, so one row is enough."""
+        self._last_removal.put(0, (unique, op, inode))
+
     # --- for the handlers --------------------------------------------------------------------------------------------
 
     @contextmanager
-    def answering(self, unique: int) -> Iterator[None]:
+    def answering(self, unique: int, thread: int = 0) -> Iterator[None]:
         """Encloses the handler of a request, and commits what it has recorded. The reply must follow without an await
         or a further commit."""
-        request = Request(unique & ~RESENT)
+        request = Request(unique & ~RESENT, thread)
         token = _current.set(request)
         try:
             yield

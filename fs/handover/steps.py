@@ -26,7 +26,7 @@ from shoalfs.fs.meta.step_records import (
     StepRecords,
 )
 from shoalfs.mds.client.slots import STEPS_SLOTS
-from shoalfs.mds.messages import Stepped
+from shoalfs.mds.messages import Inode, Stepped
 
 _Entry = tuple[RecordedStep | None, RecordedFile | None]
 
@@ -149,6 +149,9 @@ class KeptSteps(KeptQueue):
 
     def applied(self, op: int, reply: Message) -> None:
         self._requests.applied(op, _encode(reply))
+
+    def removed_at_once(self, unique: int, op: int, inode: Inode) -> None:
+        self._requests.removed_at_once(unique, op, inode)
 
     def was_applied(self, op: int) -> bool:
         return self._requests.was_applied(op)

@@ -1,23 +1,24 @@
-"""Succession: all that one process of a held mount records, and the takeover of what its predecessor has recorded.
+"""Succession: all that one process of a mount records, and the takeover of what its predecessor has recorded.
 
 The order of a takeover:
 
 1. The session is continued, and the outcomes of the commands that were on their way are settled.
 2. Handles, written bytes, steps and locks are restored, in one step and without a request. Until then no recall is
    answered and nothing is reported to a new leader: the answers would say that nothing is open or written.
-3. The steps are committed, because nothing is cached on which new ones could build.
+3. The jobs whose streams are lost are fenced (`fs/handover/files.py`). The steps are committed, because nothing is
+   cached on which new ones could build.
 4. The kernel sends again what was not answered (`fs/fuse/takeover.py`).
 5. In the background each open file is reported to the leader: the records do not say which ones it knew.
 
-If programs do not go on, the predecessor has recorded only its closes and steps (`fs/handover/closes.py`). Then the
-takeover ends with step 3.
+If the mount is dead, because the kernel cannot send requests again, the successor ends with step 3 and commits the
+bytes.
 """
 
 import logging
 import os
 import socket
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, closing, suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import count
@@ -29,12 +30,14 @@ import trio
 from shoalfs.base.errors import SessionGone, ShoalError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import MIB
+from shoalfs.fs.base.gather import settle_all
 from shoalfs.fs.base.interfaces import Kernel
+from shoalfs.fs.base.loss_fence import ANY_USER
+from shoalfs.fs.base.loss_list import Call, Change, Place
 from shoalfs.fs.data.file_data import FileData, Services
 from shoalfs.fs.handover.buffered import KeptBuffered
-from shoalfs.fs.handover.closed_copies import ClosedCopies
-from shoalfs.fs.handover.files import KeptFile, KeptFiles, lost_before
-from shoalfs.fs.handover.handles import KeptHandles, Loss, first_number
+from shoalfs.fs.handover.files import KeptFile, KeptFiles, Mark, lost_before
+from shoalfs.fs.handover.handles import KeptHandles, Loss, OpenDirectory, first_number
 from shoalfs.fs.handover.locks import KeptLocks
 from shoalfs.fs.handover.losses import KeptLosses
 from shoalfs.fs.handover.recorder_room import RecorderRoom
@@ -43,11 +46,13 @@ from shoalfs.fs.handover.requests import RESENT, Requests
 from shoalfs.fs.handover.steps import KeptSteps
 from shoalfs.fs.handover.write_recorder import RECORDER_BYTES_MIN, WriteRecorder
 from shoalfs.fs.meta.core import Core
+from shoalfs.fs.meta.given_pages import GivenPages
 from shoalfs.fs.meta.new_inodes import with_attributes
 from shoalfs.fs.meta.open_handles import OPENED_NATIVELY, FileHandle
-from shoalfs.fs.meta.step_records import BufferedRecords, RecordedFile
+from shoalfs.fs.meta.step_records import BufferedRecords, Inherited, Recorded, RecordedFile
 from shoalfs.fs.native.interface import BufferedCopies, Tables
 from shoalfs.fs.vfs.file_locks import FileLocks
+from shoalfs.fs.vfs.open_files import RECORDED_EXTENTS_MAX
 from shoalfs.fs.vfs.parts import Handover, Parts
 from shoalfs.mds.client.session import PreviousSession
 from shoalfs.mds.messages import Inode
@@ -55,20 +60,27 @@ from shoalfs.process import system
 
 log = logging.getLogger("shoal.fs.handover")
 
-# Messages to the holder: from now on a successor is needed; none is needed any more.
+# Messages to the supervisor: from now on a successor is needed; none is needed any more.
 BEGAN: Final = b"began"
 ENDED: Final = b"ended"
+# Before a handover the supervisor sends RECORD_ALL. The server replies with COMMITTING at once, and then with RECORDED,
+# or with UNRECORDED if it cannot commit its streams. RECORD_AS_SET follows if no handover does.
+RECORD_ALL: Final = b"record all"
+RECORD_AS_SET: Final = b"record as set"
+COMMITTING: Final = b"committing streams"
+RECORDED: Final = b"all recorded"
+UNRECORDED: Final = b"streams are left"
+STREAMS_S: Final = 40.0  # for that commit
 FAULT: Final = 70  # EX_SOFTWARE: the exit code of a process that leaves its mount to a successor because of a fault
-# Memory beside the recorder: the records, and the pages of the holder that a server has copied.
+# Memory beside the recorder: the records, and the pages of the supervisor that a server has copied.
 HELD_BYTES: Final = 32 * MIB
 _RESENT_WITHIN_S: Final = 60.0  # requests that come again are the first in the kernel's queue
 _GIVE_BACK_S: Final = 10.0
+_LOOK_S: Final = 0.01
+_MESSAGE_BYTES_MAX: Final = 64
 _REPORTERS: Final = 8
 # The first number of handles that keep a file open until the leader knows of it.
 _OWN_NUMBERS: Final = OPENED_NATIVELY | 1 << 62
-
-Containers = dict[str, tuple[list[str], list[str] | None]]
-"""For each fenced pod: the fields of its `FencedPod` (`fs/fuse/job_fence.py`)."""
 
 
 class Memory(NamedTuple):
@@ -85,25 +97,34 @@ class Memory(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Inheritance:
-    """What a process gets from its holder. ``device``: /dev/fuse of the mount; None for the first process, which
-    mounts, and sends it over the socket ``holder``. ``takeovers``: how many processes there were before.
-    Unless ``programs_go_on``, the holder has no device, and a successor only commits."""
+    """What a process gets from its supervisor.
+
+    ``device``: /dev/fuse of the mount; None for the first process, which mounts, and sends it over the socket
+    ``supervisor``. ``takeovers``: how many processes the mount has had before. Unless ``programs_go_on`` the mount is
+    dead, and this process only commits. With ``replaces`` it mounts in the place of a dead mount. ``crash``: what
+    operators should know of the death of an earlier server.
+    """
 
     memory: Memory
     device: int | None
-    holder: socket.socket
-    holder_pid: int
+    supervisor: socket.socket
+    supervisor_pid: int
     previous: PreviousSession
     takeovers: int
     programs_go_on: bool = True
+    replaces: bool = False
+    crash: str = ""
 
     def tell(self, message: bytes) -> None:
-        with suppress(ConnectionError):  # the holder has ended before
-            self.holder.send(message)
+        with suppress(ConnectionError):  # the supervisor has ended before
+            self.supervisor.send(message)
 
-    async def wait_orphaned(self) -> None:
-        """Return when the holder has ended."""
-        await trio.lowlevel.wait_readable(self.holder)  # it sends nothing
+    async def receive(self) -> bytes:
+        """The supervisor's next message; empty when it has ended."""
+        await trio.lowlevel.wait_readable(self.supervisor)
+        with suppress(ConnectionError):
+            return self.supervisor.recv(_MESSAGE_BYTES_MAX)
+        return b""
 
 
 class Mounted(NamedTuple):
@@ -116,7 +137,8 @@ class Mounted(NamedTuple):
 
 
 class Succession(Handover):
-    """See the module. ``mounted`` None: this is the first process. ``copies`` None: the extension creates no files."""
+    """See the module. ``mounted`` None: this is the first process, or the mount is dead. ``copies`` None: the extension
+    creates no files."""
 
     def __init__(
         self,
@@ -124,6 +146,8 @@ class Succession(Handover):
         native: Tables,
         copies: BufferedCopies | None = None,
         recorder_bytes: int = RECORDER_BYTES_MIN,
+        *,
+        records_streams: bool = False,
     ) -> None:
         self.programs_go_on: Final = inheritance.programs_go_on
         self.last_directory_handle = first_number(inheritance.takeovers)
@@ -133,34 +157,35 @@ class Succession(Handover):
         self.requests = Requests(records)
         self.handles = KeptHandles(native, records, inheritance.memory.opens, inheritance.takeovers)
         recorder = WriteRecorder(records, inheritance.memory.recorder, recorder_bytes)
-        self.files = KeptFiles(records, recorder, self.requests, self.handles)
+        self.files = KeptFiles(records, recorder, self.requests, self.handles, records_streams=records_streams)
+        self._roots = Table[int, InodeId](records, "root", int, InodeId)  # one row
         self._mounts = Table[int, Mounted](records, "mount", int, Mounted)
         self.keeps_names = Table[int, bool](records, "keeps names", int, bool)  # see `fs/fuse/name_caching.py`
-        self.fenced_jobs = Table[int, list[tuple[int, str]]](records, "jobs", int, list[tuple[int, str]])  # one row
-        self.fenced_pods = Table[int, Containers](records, "pods", int, Containers)  # one row
-        self.incomplete_files = Table[InodeId, list[int]](records, "incomplete", InodeId, list[int])  # and their users
         self.losses = KeptLosses(records)
         if copies is not None:
             first_handle = first_number(inheritance.takeovers)
             self._buffered = KeptBuffered(records, self.files, copies, inheritance.memory.opens, first_handle)
         self.steps: KeptSteps = KeptSteps(records, self.requests, self.handles, self._buffered or BufferedRecords())
-        self._take_closed()
         if self._buffered is not None:
-            self._buffered.take_left(self.steps, programs_go_on=inheritance.programs_go_on)
-        self.mounted = self._mounts.read().get(0)
+            self._buffered.take_left(self.steps)
+        if not self.programs_go_on:
+            self._mark_rewrites()
+        self._lost_marks = self.files.marks.read()
+        for ino in self._lost_marks:
+            recorder.remove(ino)
+        self.mounted = self._mounts.read().get(0) if self.programs_go_on else None
         self._unclaimed: dict[int, Callable[[], None]] = {}  # releases each inherited handle, by its request
         self._is_guarded = self.mounted is not None
+        self.survives = self.mounted is not None  # the supervisor has the device
         self._inherited: list[InodeId] = []  # each is held once more, until the leader knows that it is open
         self._nursery: trio.Nursery
 
-    def _take_closed(self) -> None:
-        """Put the copies of closed files into the recorder, as if their writes had been recorded."""
-        copies = ClosedCopies(self._records, self.inheritance.memory.opens)
-        with self._records.together():
-            for inode, entries in copies.take_left(self.steps.closed_files()):
-                for entry, data in entries:
-                    self.files.unsynced.put(inode.ino, inode)
-                    self.files.recorder.add_accepted(data, entry)
+    def _mark_rewrites(self) -> None:
+        """The programs of a dead mount cannot finish files that they have truncated, so those keep their content."""
+        recorder, closed = self.files.recorder, self.steps.closed_files()
+        for opened in self.handles.files.read().values():
+            if opened.write and (ino := opened.inode.ino) not in closed and recorder.is_truncated(ino):
+                self.files.marks.put(ino, Mark(list(opened.users) or [ANY_USER], []))
         self._records.commit()
 
     def _committed(self) -> None:
@@ -179,16 +204,53 @@ class Succession(Handover):
     def release_sent(self, ino: InodeId) -> None:
         self.steps.unreleased.remove(ino)
 
-    def root(self) -> InodeId:
-        """The root directory of a mount whose programs do not go on."""
-        return Table[int, InodeId](self._records, "root", int, InodeId).read()[0]
+    @property
+    def has_changes(self) -> bool:
+        """Whether the predecessor has left anything to commit, or to report as lost."""
+        return bool(self._lost_marks or self.files.recorder.inodes) or not self.steps.is_empty
 
-    def began(self, mounted: Mounted, device: int) -> None:
-        """The first process has mounted. From now on a successor can take over."""
+    def root(self) -> InodeId:
+        """The root directory of the mount. One of 0.10.0 has only the second row."""
+        return self._roots.read().get(0) or self._mounts.read()[0].root
+
+    def begins(self, root: InodeId) -> None:
+        """The first process is about to mount. From now on a successor may find something to commit."""
+        self._roots.put_now({0: root})
+        self.inheritance.tell(BEGAN)
+
+    def began(self, mounted: Mounted, device: int | None) -> None:
+        """The first process has mounted. With ``device`` a successor can serve its programs."""
         self._mounts.put(0, mounted)
         self._mounts.commit()
-        socket.send_fds(self.inheritance.holder, [b"device"], [device])
+        if device is not None:
+            self.survives = True
+            with suppress(ConnectionError):
+                socket.send_fds(self.inheritance.supervisor, [b"device"], [device])
         self._is_guarded = True
+
+    async def heed_supervisor(self) -> None:
+        """Prepare for the handovers that the supervisor announces. Returns when it has ended."""
+        as_set = self.files.records_streams
+        while message := await self.inheritance.receive():
+            self.files.records_streams = as_set or message == RECORD_ALL
+            if message == RECORD_ALL:
+                self.inheritance.tell(COMMITTING)
+                self.inheritance.tell(RECORDED if await self._commit_streams() else UNRECORDED)
+
+    async def _commit_streams(self) -> bool:
+        """Returns whether no file is marked any more. The commits go on in any case."""
+
+        async def commit(file: FileData) -> None:
+            with suppress(ShoalError):  # the file has logged it, and reports it to its programs
+                await file.flush(durable=False)
+
+        self._parts.core.drain(None)
+        for file in self.files.marked:
+            self._nursery.start_soon(commit, file)
+        with trio.move_on_after(STREAMS_S):
+            while self.files.marked:  # noqa: ASYNC110 - once for each handover
+                await trio.sleep(_LOOK_S)
+        return not self.files.marked
 
     @asynccontextmanager
     async def guarding(self) -> AsyncIterator[None]:
@@ -254,10 +316,33 @@ class Succession(Handover):
 
     async def commit_steps(self) -> None:
         """Step 3. The list goes on trying if this fails, and calls that depend on it wait."""
+        for mark in self._lost_marks.values():
+            await self._table.fence.lost_by(mark.users, mark.threads)
         try:
             await self._parts.pending.commit_closed()
         except ShoalError as error:
             log.warning("cannot commit the changes of the previous process yet: %s", error)
+        given = self.handles.mappings.given
+        await settle_all([partial(self._note_pages, pages) for pages in given.values()], _REPORTERS)
+        for ino, mark in self._lost_marks.items():  # only now a new file has a path
+            self._table.losses.add([Change(mark.users, Call.WRITE, (Place((ino,)),))])
+            self.files.marks.remove(ino)
+            self._records.commit()
+
+    async def _note_pages(self, given: GivenPages) -> None:
+        """Record what the kernel's pages of a file were given, before a mapping's stores to them arrive.
+
+        That is the file's content, unless others may have changed it. Without these records whole pages would be
+        written over the stores of other mounts.
+        """
+        file, watched = given.file, self.handles.watched
+        if file.ino in watched or file.ino in self._parts.pending or file.is_lost:
+            return
+        file.refresh(inode := await self._parts.core.metadata.getattr(file.ino))
+        if inode.size_bytes and inode.extents <= RECORDED_EXTENTS_MAX:
+            await file.committed.extents(0, inode.size_bytes)
+        if file.ino not in watched:
+            given.note_whole()
 
     def _restore_handles(self, kernel: Kernel) -> None:
         handles, vfs = self.handles, self._parts.vfs
@@ -267,6 +352,8 @@ class Succession(Handover):
             handles.hold(file.ino)
             handle = FileHandle(file, opened.read, opened.write, opened.append, opened.sync, is_direct=opened.is_direct)
             handle.lost = number in fenced
+            if opened.write:
+                file.inherited_users |= frozenset(opened.users or (ANY_USER,))
             handles.adopt(number, handle)
             self._unclaimed[opened.unique] = partial(self._release_file, number, file.ino)
         for number, ino in handles.natively.read().items():
@@ -290,7 +377,9 @@ class Succession(Handover):
     def _restore_steps(self) -> None:
         """The extension's writes have not removed the recorded times of pending files."""
         recorder, pending = self.files.recorder, self._parts.pending
-        pending.inherit(left := self.steps.take(recorder.inodes))
+        left = self._closing_lost(self.steps.take(recorder.inodes))
+        # failpoint: successor_inherits_queue
+        pending.inherit(left)
         for file in (entry.request for entry in left.entries if isinstance(entry, RecordedFile)):
             if (given := file.attributes) is not None and (data := self._table.find(file.ino)) is not None:
                 # Its handle was recorded before these were set, and the commit takes the times that it shows.
@@ -301,14 +390,33 @@ class Succession(Handover):
             if recorder.is_written_since(file.ino, given.mtime_ns, given.ctime_ns):
                 pending.written(file.ino)
 
+    def _closing_lost(self, left: Inherited) -> Inherited:
+        """Put the pending files whose bytes are lost at the end of the queue. The kernel has their names, and no call
+        would commit them."""
+        kept: list[Recorded] = []
+        lost: list[Recorded] = []
+        for entry in left.entries:
+            if isinstance(entry, RecordedFile) and not entry.is_promised and entry.request.ino in self._lost_marks:
+                lost.append(entry._replace(is_promised=True))
+            else:
+                kept.append(entry)
+        return left._replace(entries=kept + lost)
+
     def _restore_losses(self) -> None:
         unlocked = []
+        for ino in self._lost_marks:
+            log.error("inode %d: uncommitted writes are lost with the previous process", ino)
+            self._table.counters["files_lost"] += 1
+            self.handles.has_lost.put(0, True)
+            self.handles.record_loss(ino, Loss.BYTES)
+            self._parts.core.kernel.forget_pages(ino)
         for ino, loss in list(self.handles.losses.items()):
             file = self._table.find(ino)
             if not self.handles.holders(ino):
                 self.handles.forget_loss(ino)
             elif loss == Loss.BYTES and file is not None:
-                file.refuse(lost_before())
+                file.lose_steps(lost_before(), is_open=True)
+                self._parts.core.kernel.forget_pages(ino)
             else:
                 unlocked.append(ino)
         self.handles.inherit_losses(unlocked)
@@ -364,6 +472,12 @@ class Succession(Handover):
         self.handles.released(number)
         self._nursery.start_soon(self._parts.vfs.files.release, number, ino)
 
+    def record_directory(self, number: int, unique: int) -> None:
+        """The reply to this request is about to name the handle."""
+        listing = self._parts.vfs.listings.get(number)
+        self.handles.directories.put(number, OpenDirectory(unique & ~RESENT, listing.ino, listing.who))
+        self._records.commit()
+
     def release_directory(self, number: int) -> None:
         """Does nothing if a predecessor has released it."""
         vfs = self._parts.vfs
@@ -371,6 +485,16 @@ class Succession(Handover):
             vfs.releasedir(number)
             self.handles.directories.remove(number)
             self.handles.directories.commit()
+
+
+def continue_losses(dead: Memory) -> Memory:
+    """The memory for a mount that replaces a dead one, whose memory is closed."""
+    memory = Memory.make()
+    with closing(Records(dead.records)) as old, closing(Records(memory.records)) as new:
+        KeptLosses(new).take_from(KeptLosses(old))
+    for fd in dead:
+        os.close(fd)
+    return memory
 
 
 def failures_around() -> list[BaseException]:

@@ -83,7 +83,7 @@ class WriteRecorder:
         self._fd = fd
         self.size_bytes: Final = size_bytes
         self.full = trio.lowlevel.ParkingLot()
-        self._last_look = -1  # the mark at the last :meth:`give_back`
+        self._last_look = -1  # the moment of the last :meth:`give_back`
         # By serial number, which a move does not change. Invariant: none is empty; positions rise within each.
         self._entries: dict[InodeId, dict[int, _Placed]] = {}
         self._serial = 0
@@ -118,6 +118,10 @@ class WriteRecorder:
         _, last = next(reversed(self._entries[ino].values()))
         is_change = last.length_bytes > 0 or last.offset_bytes <= RESIZED
         return is_change and mtime_ns != last.written_ns > (ctime_ns or 0)
+
+    def is_truncated(self, ino: InodeId) -> bool:
+        """Whether the truncation at the file's open is still to be committed."""
+        return any(entry.offset_bytes == TRUNCATED for _, entry in self._entries.get(ino, {}).values())
 
     def written_ranges(self, ino: InodeId) -> list[tuple[int, int]]:
         """The start and end of each recorded write to the file; none if its size was changed, too."""
@@ -241,7 +245,7 @@ class WriteRecorder:
         """Free the memory beyond RECORDER_BYTES_MIN, if the recorder is empty and unused since the last call."""
         if os.fstat(self._fd).st_blocks * 512 <= RECORDER_BYTES_MIN + MIB:
             return
-        before, self._last_look = self._last_look, self.mark()
+        before, self._last_look = self._last_look, self.moment()
         if before == self._last_look and not self._entries and self._reclaim is None:
             self._mapped().madvise(mmap.MADV_REMOVE, RECORDER_BYTES_MIN, RECORDER_SLOTS_AT - RECORDER_BYTES_MIN)
 
@@ -284,12 +288,12 @@ class WriteRecorder:
         if self._end_bytes >= self._limit_bytes:
             self.full.unpark_all()
 
-    def mark(self) -> int:
+    def moment(self) -> int:
         """Stands for all writes so far."""
         return self._serial
 
     def remove(self, ino: InodeId, before: int | None = None) -> None:
-        """The writes to the file before this mark (None: all) are committed, or dropped."""
+        """The writes to the file before this moment (None: all) are committed, or dropped."""
         entries = self._entries.get(ino)
         if entries is None:
             return

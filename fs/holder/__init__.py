@@ -1,1 +1,1 @@
-"""The holder: the process that keeps a mount's records, and replaces the process that serves it."""
+"""The supervisor: the process that keeps a mount's records, and replaces the process that serves it."""

@@ -1,4 +1,4 @@
-"""Server: the process that serves a held mount, as its holder sees it."""
+"""Server: the process that serves a mount, as its supervisor sees it."""
 
 import json
 import os
@@ -18,8 +18,8 @@ NOTICE: Final = b"notice: "  # the rest of the message is for the service manage
 _MESSAGE_BYTES_MAX: Final = 8_192
 
 
-class ViaHolder(ServiceManager):
-    """The service manager as a server sees it: that listens only to the holder."""
+class ViaSupervisor(ServiceManager):
+    """The service manager as a server sees it: that listens only to the supervisor."""
 
     def __init__(self, channel: socket.socket, watchdog_s: float) -> None:
         super().__init__(watchdog_s=watchdog_s)
@@ -27,12 +27,12 @@ class ViaHolder(ServiceManager):
 
     def notify(self, **values: object) -> None:
         short = {name: str(value)[: _MESSAGE_BYTES_MAX // 8] for name, value in values.items()}
-        with suppress(OSError):  # the holder has ended, or is stopped
+        with suppress(OSError):  # the supervisor has ended, or is stopped
             self._channel.send(NOTICE + json.dumps(short).encode(), socket.MSG_DONTWAIT)
 
 
 class Server:
-    """A child of the holder. Over ``channel`` it sends /dev/fuse, and the lines of a
+    """A child of the supervisor. Over ``channel`` it sends /dev/fuse, and the lines of a
     :class:`~shoalfs.process.daemon.Readiness`."""
 
     def __init__(self, pid: int, channel: socket.socket, *, is_serving: bool = False) -> None:
@@ -41,6 +41,9 @@ class Server:
         self.is_serving = is_serving
         self.is_last = False  # the server has ended the mount
         self.heard_s = time.monotonic()  # its last message for the watchdog
+        self.started_s = self.asked_s = time.monotonic()
+        self.has_waited = False  # it has said that it waits for the cluster
+        self.streams: bytes | None = None  # its last answer about them before a handover; None: it was not asked
         self.failure = ""  # the server's last line
         self.exit_code: int | None = None  # set once the server is reaped; negative: the signal
         # In the /proc of an outer PID namespace, its number is another process's.
@@ -54,6 +57,11 @@ class Server:
                 for fd in received[1]:
                     os.set_inheritable(fd, False)
                 yield received[0], received[1]
+
+    def ask(self, message: bytes) -> None:
+        self.streams, self.asked_s = b"", time.monotonic()
+        with suppress(OSError):  # it has ended
+            self.channel.send(message)
 
     def send(self, number: signal.Signals) -> None:
         if self.exit_code is None:

@@ -1,4 +1,4 @@
-"""The status that a holder publishes in a file beside the session file of its mount."""
+"""The status that a supervisor publishes in a file beside the session file of its mount."""
 
 import logging
 import os
@@ -15,13 +15,13 @@ from shoalfs.process.new_file import new_file
 
 log = logging.getLogger("shoal.fs.holder")
 
-# A variable in the environment of the program that a holder executes: what it hands over.
+# A variable in the environment of the program that a supervisor executes: what it hands over.
 UPGRADE: Final = "SHOAL_HOLDER"
 _OFFER: Final = ".next"
 
 
 class Status(msgspec.Struct, frozen=True):
-    """The state of a holder and of its serving process.
+    """The state of a supervisor and of its serving process.
 
     ``holder`` and ``server`` are process ids. ``handovers``: how many were asked for and have ended; ``refusal``: why
     the last one did not take place.
@@ -31,16 +31,16 @@ class Status(msgspec.Struct, frozen=True):
     server: int
     takeovers: int
     serving: bool
-    identity: Identity  # the holder's process
+    identity: Identity  # the supervisor's process
     handovers: int = 0
     refusal: str = ""
-    programs_go_on: bool = True  # the mount has the option `holder`
+    programs_go_on: bool = True  # the supervisor has /dev/fuse, so a successor can serve
     stopping: bool = False  # a further SIGTERM would make it give up
-    release: str = ""  # the holder's; those before 0.11.0 leave it out
+    release: str = ""  # the supervisor's; those before 0.11.0 leave it out
 
 
 def is_upgrade() -> bool:
-    """Whether a holder has started this program, for a mount that exists."""
+    """Whether a supervisor has started this program, for a mount that exists."""
     return UPGRADE in os.environ
 
 
@@ -49,7 +49,7 @@ def path_of(session_file_path: str) -> str:
 
 
 def read(path: str) -> Status | None:
-    """The status in this file; None if there is none, or another user has written it. Its holder may be dead."""
+    """The status in this file; None if there is none, or another user has written it. Its supervisor may be dead."""
     try:
         return msgspec.json.decode(_read_own(path), type=Status)
     except FileNotFoundError, msgspec.DecodeError:
@@ -64,7 +64,7 @@ def _read_own(path: str) -> bytes:
 
 @contextmanager
 def offering(path: str, python: str) -> Iterator[None]:
-    """While the block runs, the holder with this status file hands over to that interpreter. Raises OSError."""
+    """While the block runs, the supervisor with this status file hands over to that interpreter. Raises OSError."""
     place = Path(path + _OFFER)
     with new_file(place.parent, place.name) as new:
         new.file.write(os.fsencode(python))
@@ -85,7 +85,7 @@ def take_offer(path: str) -> str:
 
 
 def running_server(status: Status) -> Identity | None:
-    """The server, while it runs under its holder. Without that, its process id may be another's."""
+    """The server, while it runs under its supervisor. Without that, its process id may be another's."""
     server = processes.identity(status.server) if processes.is_running(status.identity) else None
     return server if server is not None and processes.is_running(server) else None
 
@@ -94,7 +94,7 @@ def wait_for_killed(session_file_path: str) -> None:
     """If a process of the previous mount was killed, give the other some time to commit. Only after its end can the
     next mount have the session file."""
     found = read(path_of(session_file_path))
-    if found is not None and not found.programs_go_on and (found.takeovers or running_server(found) is None):
+    if found is not None and ((found.takeovers and not found.programs_go_on) or running_server(found) is None):
         unmounting.wait_ended([session_file_path], unmounting.STUCK_S)
 
 

@@ -110,6 +110,9 @@ class StepRecords:
     def applied(self, op: int, reply: Message) -> None:
         """The current request of the kernel was carried out locally, as if the leader had sent this reply."""
 
+    def removed_at_once(self, unique: int, op: int, inode: m.Inode) -> None:
+        """This request has removed a name of the inode. Its reply follows the next commit, without an await."""
+
     def was_applied(self, op: int) -> bool:
         """Whether the previous process has carried out the current request."""
         return False

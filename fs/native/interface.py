@@ -389,19 +389,33 @@ class Active(Creates, Loading, Protocol):
 class Gathering(Protocol):
     """The writes that the extension gathers (``gathering.c``)."""
 
-    def on_writes(self, ask: Callable[[int, int, int, bool], None], take: Callable[[bool], None], wake: int, /) -> None:
-        """Register ask(handle, offset, size, is_full) for a WRITE that the extension may not accept; it tries again
-        afterwards. take(ends) is called before Python gets a request that may see gathered writes, and must call
+    def on_writes(
+        self, ask: Callable[[int, int, int, bool, int], None], take: Callable[[bool], None], wake: int, /
+    ) -> None:
+        """Register ask(handle, offset, size, is_full, thread) for a WRITE that the extension may not accept; it tries
+        again afterwards. take(ends) is called before Python gets a request that may see gathered writes, and must call
         take_writes(ends). An exception of either ends the process. ``wake``: an eventfd, or -1."""
 
     def record_writes(self, memory: mmap, size_bytes: int, entry_bytes_min: int, position: int, /) -> None:
-        """Before its reply, record each write in this recorder, from ``position`` on. There must be no permit."""
+        """Record writes in this memory before their replies, from ``position`` on. There must be no permit."""
 
     def permit_writes(
-        self, handle: int, node: int, start: int, end: int, window_bytes: int, bytes_max: int, bytes_due: int, /
+        self,
+        handle: int,
+        node: int,
+        start: int,
+        end: int,
+        window_bytes: int,
+        bytes_max: int,
+        bytes_due: int,
+        recorded_bytes: int,
+        /,
     ) -> None:
         """Accept writes of the handle to the bytes [start, end), until the runs have ``bytes_max``; write to ``wake``
-        when they have ``bytes_due``. This replaces its earlier permit. Beyond GATHERED_HANDLES_MAX it does nothing."""
+        when they have ``bytes_due``. This replaces its earlier permit. Beyond GATHERED_HANDLES_MAX it does nothing.
+
+        Unless ``recorded_bytes`` is 0, its writes are recorded, and the extension counts as full after that many bytes.
+        """
 
     def keep_slabs(self, size_bytes: int, lends: bool, /) -> None:
         """Gather long streams in huge pages, and keep so much of those for reuse. 0, as at first: use only the heap.

@@ -42,7 +42,7 @@ from shoalfs.mds import messages as m
 log = logging.getLogger("shoal.fs.open_files")
 
 _SET_ID = stat.S_ISUID | stat.S_ISGID
-_RECORDED_EXTENTS_MAX = 8_192  # with more extents, the first open for reading and writing drops the file's pages
+RECORDED_EXTENTS_MAX = 8_192  # with more extents, the first open for reading and writing drops the file's pages
 
 
 class Caching(Struct, frozen=True):
@@ -171,7 +171,7 @@ class OpenFiles:
         if is_recorded:
             mappings.forget_offered(file)
         if keep and is_recorded and ino not in self._given:
-            keep = file.committed_inode.extents <= _RECORDED_EXTENTS_MAX
+            keep = file.committed_inode.extents <= RECORDED_EXTENTS_MAX
             if keep:
                 # failpoint: open_without_extents
                 with suppress(LayoutConflict):  # then they are not known below

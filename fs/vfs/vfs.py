@@ -170,12 +170,12 @@ class Vfs:
         self.files.removed(removed)
         return self.attributes.seen(removed)
 
-    def rmdir_now(self, who: m.Credentials, parent: InodeId, name: bytes, by: Process | None = None) -> bool:
-        """Remove a directory without waiting. Returns False if that is not possible: then use :meth:`rmdir`."""
+    def rmdir_now(self, who: m.Credentials, parent: InodeId, name: bytes, by: Process | None = None) -> m.Inode | None:
+        """As :meth:`rmdir`, without waiting. Returns None if that is not possible."""
         if (removed := self._pending.remove_now(m.Rmdir(who, parent, name, self.removals.of(parent, by)))) is not None:
             self.trash.removed(removed.ino)
             self.files.removed(removed)
-        return removed is not None
+        return removed
 
     async def rename(
         self,

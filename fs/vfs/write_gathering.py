@@ -47,7 +47,7 @@ _SET_ID: Final = stat.S_ISUID | stat.S_ISGID
 
 
 class SecondCopy(Protocol):
-    """The memory of a holder, in which the extension records each write before its reply."""
+    """The supervisor's memory, in which the extension records writes before their replies."""
 
     def share(self, reclaim: Callable[[], None]) -> tuple[mmap.mmap, int, int, int]:
         """Let the extension write to the copy.
@@ -55,8 +55,11 @@ class SecondCopy(Protocol):
         Returns the arguments of ``record_writes``. ``reclaim`` ends the gathering.
         """
 
-    def expect(self, file: FileData) -> None:
-        """The file gets a permit."""
+    def expect(self, file: FileData, offset_bytes: int, size_bytes: int, thread: int | None) -> int:
+        """The file gets a permit, for this write of the thread. ``thread`` None: its permit is only renewed.
+
+        Returns how many bytes to record before this is called again; 0: writes are not recorded.
+        """
 
     def gathered(self, position: int) -> None:
         """The files get the writes up to there in this step."""
@@ -83,7 +86,7 @@ class WriteGathering:
         self._gathered: set[FileData] = set()  # the files of the permitted handles
 
     async def run(self, native: Gathering, copy: SecondCopy | None) -> Never:
-        """Take the writes that the extension has gathered, until cancelled. ``copy`` is None if there is no holder."""
+        """Take the writes that the extension has gathered, until cancelled. ``copy`` None: nothing is recorded."""
         self._native: Gathering = native
         self._copy: SecondCopy | None = copy
         with event_bell() as (fd, due):
@@ -119,25 +122,25 @@ class WriteGathering:
         for run in runs:
             permitted[run[0]] = self._take_over(*run)
         if not ends:
-            if not all(self._try_permit(number, offset, 1) for number, offset in [*permitted.items()]):
+            if not all(self._try_permit(number, offset, 1, None) for number, offset in [*permitted.items()]):
                 self.end()
         elif self._copy is not None:
             self._copy.returned()
 
-    def _ask(self, number: int, offset_bytes: int, size_bytes: int, is_full: bool) -> None:
+    def _ask(self, number: int, offset_bytes: int, size_bytes: int, is_full: bool, thread: int) -> None:
         if is_full:
             self._take(False)
-        self._try_permit(number, offset_bytes, size_bytes)
+        self._try_permit(number, offset_bytes, size_bytes, thread)
 
-    def _try_permit(self, number: int, offset_bytes: int, size_bytes: int) -> bool:
+    def _try_permit(self, number: int, offset_bytes: int, size_bytes: int, thread: int | None) -> bool:
         try:
-            return self._permit(number, offset_bytes, size_bytes)
+            return self._permit(number, offset_bytes, size_bytes, thread)
         except Exception as error:
             errno_of("write", f"handle {number}", error)  # logs it; the usual handler gets the requests
             self.end()
             return False
 
-    def _permit(self, number: int, offset_bytes: int, size_bytes: int) -> bool:
+    def _permit(self, number: int, offset_bytes: int, size_bytes: int, thread: int | None) -> bool:
         """Permit the range that has these bytes, if there is one."""
         budget, permitted = self._budget, self._permitted
         if not budget.has_room or not self._handles.has(number) or not _is_plain(handle := self._handles.file(number)):
@@ -161,15 +164,16 @@ class WriteGathering:
         self._gathered.add(handle.file)
         if is_first:
             wake(self._idle)
+        recorded_bytes = 0
         if self._copy is not None:
             if is_first:
                 self._native.record_writes(*self._copy.share(self.end))
-            self._copy.expect(handle.file)
+            recorded_bytes = self._copy.expect(handle.file, offset_bytes, size_bytes, thread)
         self._fresh.add(ino)
         # Small while the chunkservers may have nothing to do.
         due_bytes = min(max(budget.used_bytes // 4, CHUNK_BYTES_DEFAULT), GATHERED_BYTES_MAX // 2)
         bytes_max = min(2 * due_bytes, budget.room_bytes, reserved_bytes - _REQUEST_BYTES_MAX)
-        self._native.permit_writes(number, ino, start, end, inode.chunk_bytes, bytes_max, due_bytes)
+        self._native.permit_writes(number, ino, start, end, inode.chunk_bytes, bytes_max, due_bytes, recorded_bytes)
         return True
 
     def _take_over(self, number: int, offset_bytes: int, data: Buffer, writes: int, written_ns: int) -> int:

@@ -148,6 +148,7 @@ class SessionOwner:
     is_leased: Callable[[InodeId], bool] = lambda ino: False  # likewise
     read_bytes: Callable[[], int] = int  # see Renew
     open_files: Callable[[], int] = int  # likewise
+    crash: Callable[[], str] = str  # likewise
     slow: Callable[[], tuple[SlowTarget, ...]] = tuple  # likewise
     reserves: Callable[[], bool] = bool  # likewise
     maps_files: Callable[[], bool] = bool  # likewise
@@ -167,6 +168,7 @@ class SessionOwner:
             renew,
             read_bytes=self.read_bytes(),
             open_files=self.open_files(),
+            crash=self.crash(),
             slow=self.slow(),
             lost=self.lost(),
             fenced=self.fenced(),

@@ -64,6 +64,7 @@ class _Live:
     unacknowledged: int | None = None  # likewise
     maps_files: bool = True  # likewise
     open_files: int | None = None  # likewise
+    crash: str = ""  # likewise
 
 
 _Texts = tuple[str, ...]
@@ -382,17 +383,17 @@ class SessionTable:
         live.locks_lost, locks = renewal.locks_lost, renewal.last_locks_lost[:LOST_LOCKS_REPORTED_MAX]
         live.last_locks_lost = tuple(lock[:LOST_LOCK_CHARS_MAX] for lock in locks)
         live.fenced = tuple(name[:FENCED_CHARS_MAX] for name in renewal.fenced[:FENCED_REPORTED_MAX])
-        live.unacknowledged = renewal.unacknowledged
+        live.unacknowledged, live.crash = renewal.unacknowledged, renewal.crash[:WAIT_CHARS_MAX]
 
     def reported(
         self, session: SessionId, *, is_late: bool = False
-    ) -> tuple[int, tuple[SlowTarget, ...], _Texts, bool, int, int, _Texts, _Texts, int | None, int | None]:
-        """As in :class:`SessionInfo`: its rate of reads, slow targets, waits, whether it is silent, its losses, and its
-        open files. ``is_late``: it has missed a renewal, so what it measured before is not current."""
+    ) -> tuple[int, tuple[SlowTarget, ...], _Texts, bool, int, int, _Texts, _Texts, int | None, int | None, str]:
+        """As in :class:`SessionInfo`: its rate of reads, slow targets, waits, whether it is silent, its losses, its
+        open files and its crash. ``is_late``: it has missed a renewal, so what it measured is not current."""
         live = self._live[session]
         losses = live.lost, live.locks_lost, live.last_locks_lost, live.fenced, live.unacknowledged
         measured = (0, ()) if is_late else (live.read_bytes_per_s, live.slow)
-        return *measured, live.waits, session in self.silent, *losses, live.open_files
+        return *measured, live.waits, session in self.silent, *losses, live.open_files, live.crash
 
     def _drop(self, inos: Iterable[InodeId]) -> None:
         holders, removers = self._holders, self._removers

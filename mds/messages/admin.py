@@ -63,6 +63,7 @@ class SessionInfo(Message, frozen=True):
     fenced: tuple[str, ...] = ()  # likewise
     unacknowledged: int | None = None  # likewise
     open_files: int | None = None  # likewise
+    crash: str = ""  # likewise
 
     @property
     def shown_opens(self) -> int:

@@ -74,6 +74,7 @@ class Renew(Message, frozen=True):
     unacknowledged: int | None = None  # the lost changes on its list; None: it keeps none
     maps_files: bool = True  # False: it needs no garbage, and is not asked before an early deletion
     open_files: int | None = None  # by its programs, for operators; None: it does not say
+    crash: str = ""  # of a mount's server within the last day, as text for operators
 
 
 class Room(Message, frozen=True):

@@ -16,7 +16,6 @@ from harness.kubernetes.csi import BLOCK, SHARED, capability, refused, site_of
 from harness.waits import wait_until
 from shoalfs.csi import bind_mounts
 from shoalfs.csi import messages as m
-from shoalfs.fs.holder import status
 from shoalfs.host import processes
 from shoalfs.host.state_dir import StateDir
 
@@ -431,7 +430,6 @@ def test_after_a_reboot_and_after_the_records_are_lost_all_goes_on(site, csi, vo
     shutil.rmtree(target.parent)
     target = site.target()
     csi.stage(volume, point, capability(5, "noholder"))
-    assert not status.read(status.path_of(StateDir(str(site.state)).session_file(str(point)))).programs_go_on
     csi.publish(volume, point, target)
     (record,) = set(site.state.glob("csi/*.json")) - before
     record.write_text("{")

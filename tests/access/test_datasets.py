@@ -101,9 +101,9 @@ def test_read_loads_its_neighbours_and_the_helper_ends_with_the_mount(cluster, m
     assert processes.wait_end(process, 60), "the helper keeps the image open"
 
 
-def test_line_of_fstab_mounts_once_and_a_holder_keeps_it(cluster, mnt, tree, point):
+def test_line_of_fstab_mounts_once_and_survives_its_server(cluster, mnt, tree, point):
     source = ",".join(mountinfo.mounted_at(str(cluster.point), mountinfo.mounts()).mds)
-    line = [source, str(point), "-o", f"rw,dataset={freeze(cluster, mnt)},holder,noexec,_netdev"]
+    line = [source, str(point), "-o", f"rw,dataset={freeze(cluster, mnt)},noexec,_netdev"]
     for _ in range(2):
         assert not mount_helper.mount(
             line, lambda words: len(cluster.run(*words[:2], "--state", cluster.state, *words[2:]))

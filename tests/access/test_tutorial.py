@@ -7,7 +7,6 @@ the status's verdict and the paths that the page shows are compared.
 import os
 import re
 import shlex
-import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -16,6 +15,7 @@ import pytest
 
 from harness.cluster import COMMAND_S, Cluster
 from harness.commands import run_command
+from harness.mount_processes import kill_both
 from harness.waits import wait_until
 from shoalfs.host import processes
 
@@ -64,7 +64,7 @@ class Reader:
 
     def close(self) -> None:
         for mount in filter(processes.is_running, self.mounts):
-            os.kill(mount.pid, signal.SIGKILL)
+            kill_both(mount.pid)
 
 
 @pytest.mark.essential

@@ -229,7 +229,7 @@ class FromPrevious(Rolling):
         with contextlib.ExitStack() as stack:
             for name in self.HELD:
                 (self.scratch / name).symlink_to(self.previous)  # what is installed on that mount's machine
-                stack.enter_context(Held(self.cluster, name, release=str(self.scratch / name)))
+                stack.enter_context(Held(self.cluster, name, "holder", release=str(self.scratch / name)))
             self.job = SharingJob(*(self.cluster.root / name / "shared" for name in self.HELD))
             yield
 

@@ -14,6 +14,7 @@ import pytest
 
 from harness.cluster import Cluster, require_fuse, shoal
 from harness.daemons.scraping import own_host, value
+from harness.mount_processes import kill_both
 from harness.waits import wait_until
 from shoalfs.cli.cluster import shipped
 from shoalfs.process.config import render
@@ -58,7 +59,8 @@ class Unit:
             try:
                 yield self
             finally:
-                self.process.kill()
+                if self.process.poll() is None:
+                    kill_both(self.process.pid)
                 self.process.wait()
 
     def told(self, name):

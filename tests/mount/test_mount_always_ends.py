@@ -12,11 +12,13 @@ from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
+import psutil
 import pytest
 
 from harness.cluster import COMMAND_S, Cluster, shoal
 from harness.daemons.scraping import MOUNT_METRICS, value
-from harness.faults.held import Held, needs_resend
+from harness.faults.held import OLD_KERNEL, Held, needs_resend
+from harness.mount_processes import kill_both
 from harness.sessions import NewSessions
 from harness.waits import wait_until, waits_for_a_mount
 from shoalfs.base.limits import MIB
@@ -189,7 +191,7 @@ def hide_and_terminate(point: Path, pid: int) -> None:
 WAYS_IN_USE = {
     "SIGTERM": WAYS["SIGTERM"],
     "umount -l, SIGTERM": hide_and_terminate,
-    "SIGKILL": lambda point, pid: os.kill(pid, signal.SIGKILL),
+    "SIGKILL": lambda point, pid: kill_both(psutil.Process(pid).ppid()),
 }
 
 
@@ -232,7 +234,7 @@ def test_killed_mount_ends_although_its_thread_waits_for_a_page(cluster: Cluster
 
     (mnt / "f").write_bytes(bytes(MIB))
     if killed == "mount":
-        point = cluster.mount("killed")
+        point = cluster.mount("killed", program=(OLD_KERNEL,))
         pids = [pid := cluster.process_at(point).pid]
     else:
         held = Held(cluster, "killed")
@@ -256,8 +258,9 @@ def test_killed_mount_ends_although_its_thread_waits_for_a_page(cluster: Cluster
             raise
         finally:
             cluster.terminate("killed")
-            done = shoal("umount", point)  # on a slow machine the mount has noted by now that the write is stuck
-            assert done.returncode == int("writes may be lost" in done.stderr), done
+            if is_mounted(point):  # a new mount may have replaced it, and has ended in order
+                done = shoal("umount", point)  # on a slow machine the mount has noted by now that the write is stuck
+                assert done.returncode == int("writes may be lost" in done.stderr), done
 
 
 HELPER_AFTER_THE_MAIN_THREAD = """

@@ -47,7 +47,7 @@ def test_crowd_on_mounts_that_cannot_see_its_calls(seed, blind):
 def test_crowd_finds_a_planted_fault(name):
     """A race may not come about, so further searches draw other calls for the same rounds."""
     fault = CROWD_FAULTS[name]
-    if "successor" in name and not Setup.of(fault.seed).has_holder:
+    if ("successor" in name or "die_with" in name) and not Setup.of(fault.seed).has_takeovers:
         pytest.skip("no FUSE_NOTIFY_RESEND")
 
     if "killed_worker" in name and is_before(os.uname().release, "7.3"):

@@ -1,4 +1,4 @@
-"""A mount with a holder outlives its server: programs see a pause, and nothing else."""
+"""A mount outlives its server: programs see a pause, and nothing else. `test_mount_streams.py` has the exception."""
 
 import ctypes
 import errno
@@ -21,7 +21,7 @@ from tempfile import TemporaryDirectory
 import pytest
 
 from harness.cluster import Cluster, shoal
-from harness.faults.held import Held, kill_during_work, needs_resend
+from harness.faults.held import OLD_KERNEL, Held, kill_during_work, needs_resend
 from harness.faults.mirrored import mirrored
 from harness.posix import libc
 from harness.waits import wait_until, waits_for_a_mount
@@ -33,6 +33,7 @@ MIB = 1 << 20
 DYING = Path(__file__).parents[1] / "harness/faults/dying_mount.py"
 
 pytestmark = needs_resend
+with_holder = pytest.mark.parametrize("held", ["ordered,holder"], indirect=True, ids=["holder"])
 
 
 @pytest.fixture
@@ -44,7 +45,7 @@ def switch(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def held(cluster: Cluster, mnt: Path, switch: Path, request: pytest.FixtureRequest) -> Iterator[Held]:
-    """Its root is ``mnt``, which another mount shows. A parameter is its setting of `close`."""
+    """Its root is ``mnt``, which another mount shows. A parameter is its setting of `close`, and further options."""
     close = getattr(request, "param", "ordered")
     with Held(cluster, options=f"subdir=/{mnt.name},close={close}", program=(DYING, switch)) as mount:
         yield mount
@@ -91,12 +92,13 @@ def opens_of(held: Held) -> int:
 
 
 def test_fifty_kills_are_only_pauses(cluster: Cluster, mnt: Path, tmp_path: Path):
-    with Held(cluster) as held:
+    with Held(cluster, options="holder") as held:
         kill_during_work(held, held.point / mnt.name, tmp_path, kills=50)
         assert held.status.takeovers == 50
 
 
 @pytest.mark.release
+@with_holder
 def test_kills_between_records_change_no_result_of_several_programs(held: Held, mnt: Path, switch: Path):
     def work(seed: int) -> None:
         for is_round in mirrored([held.point / str(seed), mnt / str(seed)], Path(local, str(seed)), seed):
@@ -160,6 +162,7 @@ def test_a_write_that_comes_again_has_its_own_flags(held: Held, mnt: Path, switc
 
 
 @pytest.mark.essential
+@with_holder
 def test_uncommitted_bytes_survive_and_other_mounts_get_them(held: Held, mnt: Path, opened):
     small, large, data = opened(held.point / "small"), opened(held.point / "large"), os.urandom(40 * MIB)
     os.write(large, data)  # more than the recorder holds
@@ -281,6 +284,7 @@ def test_closed_files_with_chunks_survive_and_are_not_written_again_once_committ
     assert {(mnt / name).stat().st_mtime_ns for name in contents} == {2}
 
 
+@with_holder
 def test_write_that_only_the_extension_has_seen_ends_the_mtime_of_a_new_file(held: Held, mnt: Path, opened):
     server, fds = held.status.server, [opened(held.point / name) for name in ("set", "shown", "kept")]
     for fd in fds:
@@ -340,6 +344,23 @@ def test_a_mapping_reads_what_was_committed_since_the_open(held: Held, opened):
         held.kill()
         time.sleep(0.2)  # the fault has shown once the successor had reported the file
         assert mapped[:] == data
+
+
+def test_stores_from_before_a_kill_spare_those_of_another_mount_in_their_page(held: Held, mnt: Path, opened):
+    (mnt / "f").write_bytes(b"." * 100_000)
+    with mmap.mmap(opened(held.point / "f"), 100_000) as mapped:
+        mapped[:4] = b"ours"
+        held.kill()
+        os.pwrite(theirs := opened(mnt / "f"), b"theirs", 4)
+        os.fsync(theirs)
+        mapped.flush()
+    assert (mnt / "f").read_bytes() == b"ourstheirs".ljust(100_000, b".")
+
+
+def test_the_status_names_a_mount_whose_server_has_died(held: Held):
+    held.kill()
+    line = f"{held.point}: its server was ended by signal 9, and a successor has taken over"
+    wait_until(lambda: line in shoal("status", "--state", held.cluster.state).stdout, "the status names it")
 
 
 def test_bytes_that_were_cut_off_do_not_return(held: Held, opened):
@@ -451,6 +472,8 @@ def test_successors_that_keep_dying_end_in_an_error_and_a_dead_mount(held: Held,
         os.fsync(fd)
     assert processes.wait_end(held.holder, 30)
     assert "10 processes in a row ended before they served it" in held.log.splitlines()[-1]
+    assert held.log.count("a successor takes over") == 19, "ten were to serve, and ten to commit"
+    assert held.cluster.clients(held.point), "its session stays, and the status names it once it is silent"
     held.end_session()
 
 
@@ -467,7 +490,7 @@ def test_a_successor_closes_the_session_of_a_mount_that_was_unmounted_meanwhile(
 def test_the_mount_goes_on_without_its_holder(held: Held):
     server = processes.identity(held.status.server)
     os.kill(held.holder.pid, signal.SIGKILL)
-    wait_until(lambda: "the holder has ended" in held.log, "the server says so")
+    wait_until(lambda: "the supervisor has ended" in held.log, "the server says so")
     (held.point / "f").write_bytes(b"bytes")
     assert processes.is_running(server)
     held.cluster.run("umount", "-l", held.point)
@@ -524,10 +547,48 @@ def test_a_handover_to_what_does_not_start_changes_nothing(cluster: Cluster, tmp
         held.kill()
 
 
-def test_a_handover_without_a_holder_is_refused(cluster: Cluster):
-    done = shoal("handover", cluster.point, "--state", cluster.state)
+def test_a_handover_is_refused_on_an_older_kernel(cluster: Cluster):
+    with Held(cluster, program=(OLD_KERNEL,)) as held:
+        done = shoal("handover", held.point, "--state", cluster.state)
     assert done.returncode
-    assert "no holder keeps it mounted" in done.stderr
+    assert "no supervisor keeps it mounted" in done.stderr
+
+
+@pytest.mark.in_ci("ro")
+@pytest.mark.parametrize("options", ["ro", "sync", "close=durable", "names=durable"])
+def test_each_kind_of_mount_goes_on(cluster: Cluster, mnt: Path, options: str):
+    (mnt / "f").write_bytes(data := os.urandom(3 * MIB))
+    with Held(cluster, options=f"subdir=/{mnt.name},{options}") as held, open(held.point / "f", "rb", 0) as file:
+        first = file.read(10)
+        held.kill()
+        assert first + file.read() == data
+        if options != "ro":
+            with open(held.point / "new", "wb", 0) as new:
+                new.write(b"one")
+                held.kill()
+                new.write(b"two")
+            assert (mnt / "new").read_bytes() == b"onetwo"
+
+
+def test_a_series_of_removals_is_applied_once_whichever_reply_is_missing(held: Held, mnt: Path, switch: Path):
+    for number in range(600):
+        (held.point / "tree" / str(number // 20)).mkdir(parents=True, exist_ok=True)
+        (held.point / "tree" / str(number // 20) / str(number)).touch()
+    assert len([*(mnt / "tree").rglob("*")]) == 630
+    switch.write_text("series")
+    subprocess.run(["rm", "-r", held.point / "tree"], check=True)  # without -f it fails if a name is gone
+    switch.write_text("")
+    assert held.status.takeovers >= 2
+    assert os.listdir(mnt) == []
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root may lower its score")
+def test_the_kernel_spares_a_mount_of_root_when_memory_is_short(held: Held):
+    if subprocess.run(["choom", "-n", "-1", "true"], capture_output=True, check=False).returncode:
+        pytest.skip("no CAP_SYS_RESOURCE")
+    held.kill()
+    scores = [int(Path(f"/proc/{pid}/oom_score_adj").read_text()) for pid in (held.holder.pid, held.status.server)]
+    assert scores == [-1000, -999]
 
 
 def test_sigterm_to_the_holder_commits_and_unmounts(cluster: Cluster, mnt: Path):
@@ -541,7 +602,7 @@ def test_sigterm_to_the_holder_commits_and_unmounts(cluster: Cluster, mnt: Path)
     assert (mnt / "f").read_bytes() == b"bytes"
 
 
-def test_a_mount_that_cannot_begin_fails_as_without_a_holder(cluster: Cluster, tmp_path: Path):
-    done = shoal("mount", "-d", tmp_path, "--state", cluster.state, "-o", "holder,subdir=/missing")
+def test_a_mount_that_cannot_begin_says_why(cluster: Cluster, tmp_path: Path):
+    done = shoal("mount", "-d", tmp_path, "--state", cluster.state, "-o", "subdir=/missing")
     assert done.returncode == 1
     assert "subdir=/missing" in done.stderr

@@ -1,7 +1,9 @@
-"""What calls have promised outlives a kill of one of the mount's two processes. The mount's timers send nothing, and
-all calls count as a burst, so all is still uncommitted at the kill."""
+"""What calls have promised outlives a kill of the mount's server, mostly as before Linux 6.9: a successor commits it,
+and a new mount replaces the dead one. The mount's timers send nothing, and all calls count as a burst, so all is
+still uncommitted at the kill."""
 
 import errno
+import json
 import os
 import random
 import re
@@ -11,14 +13,15 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster import COMMAND_S, PATIENT, Cluster, shoal
+from harness.cluster import PATIENT, Cluster, shoal
 from harness.daemons.scraping import MOUNT_METRICS, value
-from harness.faults.held import Held, needs_resend
+from harness.faults.held import OLD_KERNEL, Held, needs_resend
 from harness.mount_processes import server_of
+from harness.refusals import failing
 from harness.waits import sync, wait_until
 from harness.workloads.queued_calls import QueuedCalls
 from shoalfs.fs.pending.queue.change_queue import STEPS_MAX
-from shoalfs.host import commit_check, processes
+from shoalfs.host import mountpoint, processes
 from shoalfs.mds.messages import STEPS_TOGETHER_MAX
 from sim.seeds import seeds
 
@@ -110,62 +113,56 @@ def rename_open_files(top: Path) -> None:
 leaked: list[int] = []
 
 
-def kill(cluster: Cluster, name: str, victim: str) -> None:
-    """Returns when both processes have ended."""
-    holder = cluster._mounts.pop(name)
-    server = processes.identity(server_of(holder.pid))
-    os.kill(holder.pid if victim == "holder" else server.pid, signal.SIGKILL)
-    assert holder.wait(60) == (-signal.SIGKILL if victim == "holder" else 1)
-    assert processes.wait_end(server, 60)
-
-
 @pytest.fixture
-def point(cluster: Cluster, tmp_path: Path):
-    yield cluster.mount("killed", program=(Path(PATIENT).with_name("failing_mount.py"), tmp_path))
-    while leaked:
-        try:
-            os.close(leaked.pop())
-        except OSError as error:
-            assert error.errno == errno.ENOTCONN
-    cluster.run("umount", cluster.root / "killed", "--state", cluster.state)
+def held(cluster: Cluster, tmp_path: Path, request: pytest.FixtureRequest):
+    """With the parameter "new" the kernel is taken for what it is."""
+    program = Path(PATIENT).with_name("failing_mount.py"), tmp_path
+    is_old = getattr(request, "param", "old") == "old"
+    with Held(cluster, "killed", program=(OLD_KERNEL,) * is_old + program) as mount:
+        yield mount
+        while leaked:
+            try:
+                os.close(leaked.pop())
+            except OSError as error:
+                assert (error.errno, is_old) == (errno.ENOTCONN, True)
 
 
 @pytest.mark.parametrize(
-    ("work", "victim"),
+    ("work", "held"),
     [
-        pytest.param(save_new_files, "server", marks=pytest.mark.essential),
-        (change_older_files, "server"),
-        (change_names, "server"),
-        (remove_directories, "server"),
-        (close_a_duplicate, "server"),
-        (rename_open_files, "server"),
-        (save_new_files, "holder"),
+        pytest.param(save_new_files, "old", marks=pytest.mark.essential),
+        (change_older_files, "old"),
+        (change_names, "old"),
+        (remove_directories, "old"),
+        (close_a_duplicate, "old"),
+        (rename_open_files, "old"),
+        pytest.param(rename_open_files, "new", marks=needs_resend),
     ],
+    indirect=["held"],
 )
-def test_all_that_has_returned_is_committed(cluster: Cluster, mnt: Path, point: Path, tmp_path: Path, work, victim):
-    here = point / mnt.name
+def test_all_that_has_returned_is_committed(cluster: Cluster, mnt: Path, held: Held, tmp_path: Path, work):
+    here = held.point / mnt.name
     for top in (tmp_path, here):
         prepare(top)
         work(top)
-    kill(cluster, "killed", victim)
-    assert commit_check.is_dead(str(point)), "programs must not write into the directory below"
-    assert not cluster.clients(point)
-    assert contents(mnt) == contents(tmp_path)
+    held.kill()
+    assert len(cluster.clients(held.point)) == 1
+    assert contents(mnt) == contents(tmp_path) == contents(here)
 
 
 @pytest.mark.parametrize(
     ("work", "failure"), [(copy_with_attributes, "kill"), (change_older_files, "kill"), (close_a_duplicate, "fault")]
 )
-def test_a_failure_loses_and_undoes_nothing(cluster: Cluster, mnt: Path, point: Path, tmp_path: Path, work, failure):
+def test_a_failure_loses_and_undoes_nothing(mnt: Path, held: Held, tmp_path: Path, work, failure):
     (model := tmp_path / "model").mkdir()
-    for top in (model, point / mnt.name):
+    for top in (model, held.point / mnt.name):
         prepare(top)
         work(top)
+    server = held.status.server
     (tmp_path / failure).touch()
     if failure == "kill":
         contents(mnt)  # this recalls the leases
-    assert cluster._mounts.pop("killed").wait(60) == 1
-    assert commit_check.is_dead(str(point)), "programs must not write into the directory below"
+    held.wait_replaced(server)
     assert contents(mnt) == contents(model)
 
 
@@ -181,24 +178,45 @@ def contents(top: Path) -> dict:
     return found
 
 
-def test_an_open_file_does_not_survive_in_part(cluster: Cluster, mnt: Path, point: Path):
-    here = point / mnt.name
+def test_the_new_mount_fences_who_has_lost_writes_with_the_dead_one(mnt: Path, held: Held):
+    """A file that is being replaced keeps its content, and others get what was recorded."""
+    here, held.has_lost = held.point / mnt.name, True
     (here / "step").write_bytes(b"41")
     sync(here / "step")
-    for name in ("step", "new"):
+    for name, data in {"step": b"4", "log": b"a line", "large": DATA * 3}.items():
         leaked.append(os.open(here / name, os.O_WRONLY | os.O_CREAT | os.O_TRUNC))
-        os.close(os.dup(leaked[-1]))  # as a shell does
-        os.write(leaked[-1], b"4")
+        if name != "large":
+            os.close(os.dup(leaked[-1]))  # as a shell does
+        os.write(leaked[-1], data)
     (here / "closed").write_bytes(b"closed")
-    kill(cluster, "killed", "server")
-    found = {path.name: path.read_bytes() for path in mnt.iterdir()}
-    assert found.pop("new", b"") == b"", "the close of its duplicate has promised no more than an empty file"
-    assert found == {"step": b"41", "closed": b"closed"}
+    held.kill()
+    found = {path.name: path.read_bytes() for path in here.iterdir()}
+    assert found == {"step": b"41", "log": b"a line", "large": b"", "closed": b"closed"}
+    assert failing(os.mkdir, here / "_SUCCESS") == errno.EIO
+    listed = json.loads(shoal("acknowledge", held.point, "--json").stdout)
+    assert sorted(os.path.basename(one["path"]) for one in listed["changes"]) == ["large", "step"]
+    os.mkdir(here / "_SUCCESS")
+    line = f"{held.point}: it has died and was mounted again"
+    wait_until(lambda: line in shoal("status", "--state", held.cluster.state).stdout, "the status names it")
+
+
+def test_a_dead_mount_that_was_unmounted_is_not_replaced(cluster: Cluster, mnt: Path, held: Held):
+    (held.point / mnt.name / "f").write_bytes(b"closed")
+    server = processes.identity(held.status.server)
+    os.kill(held.holder.pid, signal.SIGSTOP)
+    try:
+        os.kill(server.pid, signal.SIGKILL)
+        mountpoint.unmount(str(held.point), lazy=True)
+    finally:
+        os.kill(held.holder.pid, signal.SIGCONT)
+    assert processes.wait_end(held.holder, 60)
+    assert not os.path.ismount(held.point)
+    assert ((mnt / "f").read_bytes(), cluster.clients(held.point)) == (b"closed", [])
 
 
 @pytest.mark.parametrize("earlier_files", [0, 40], ids=["in Python", "in the extension"])
-def test_a_write_does_not_take_back_the_rename_of_an_open_file(cluster: Cluster, mnt: Path, point: Path, earlier_files):
-    here = point / mnt.name
+def test_a_write_does_not_take_back_the_rename_of_an_open_file(mnt: Path, held: Held, earlier_files):
+    here = held.point / mnt.name
     for number in range(earlier_files):
         (here / str(number)).touch()
     leaked.append(os.open(here / "result.tmp", os.O_WRONLY | os.O_CREAT))
@@ -206,9 +224,9 @@ def test_a_write_does_not_take_back_the_rename_of_an_open_file(cluster: Cluster,
     (here / "result.tmp").rename(here / "result")
     os.write(leaked[-1], b"43")
     (here / "later").mkdir()
-    kill(cluster, "killed", "server")
+    held.kill()
     assert (mnt / "later").is_dir()
-    assert (mnt / "result").read_bytes() in (b"42", b"4243")
+    assert (mnt / "result").read_bytes() == b"4243"
 
 
 def draw_call(chance: random.Random, top: Path, files: dict[str, bytes]):
@@ -236,18 +254,19 @@ def draw_call(chance: random.Random, top: Path, files: dict[str, bytes]):
 @pytest.mark.parametrize("seed", range(int(os.environ.get("SHOAL_SIM_SEEDS", 2))))
 def test_a_kill_at_any_time_leaves_all_calls_that_had_returned(cluster: Cluster, mnt: Path, seed: int):
     """Here the timers run. The files of the call in progress may be in any state."""
-    chance, point = random.Random(seed), cluster.mount("killed", ("close=early", "", "close=commit")[seed % 3])
-    here, before, after = point / mnt.name, {}, {}
-    for name in "ab":
-        (here / name).mkdir()
-    killer = threading.Timer(chance.uniform(0.1, 0.8), os.kill, (cluster.process_at(point).pid, signal.SIGKILL))
-    killer.start()
-    with pytest.raises(OSError, match=r"not connected|connection abort"):
-        while True:
-            call, after = draw_call(chance, here, before := after)
-            call()
-    cluster.run("umount", point, "--state", cluster.state)
-    assert cluster._mounts.pop("killed").wait(60) == 1
+    chance, before, after = random.Random(seed), {}, {}
+    with Held(cluster, "killed", ("close=early", "", "close=commit")[seed % 3], (OLD_KERNEL,)) as held:
+        held.has_lost, server = True, held.status.server
+        for name in "ab":
+            (held.point / mnt.name / name).mkdir()
+        top = os.open(held.point / mnt.name, os.O_PATH)  # it stays with the dead mount
+        threading.Timer(chance.uniform(0.1, 0.8), os.kill, (server, signal.SIGKILL)).start()
+        with pytest.raises(OSError, match=r"not connected|connection abort"):
+            while True:
+                call, after = draw_call(chance, Path(f"/proc/self/fd/{top}"), before := after)
+                call()
+        os.close(top)
+        held.wait_replaced(server)
     found = {f"{path.parent.name}/{path.name}": path.read_bytes() for path in mnt.glob("*/*")}
     for name in {*before, *after, *found}:
         if before.get(name) == after.get(name):
@@ -257,7 +276,7 @@ def test_a_kill_at_any_time_leaves_all_calls_that_had_returned(cluster: Cluster,
 @pytest.mark.long
 def test_the_successor_waits_for_servers_and_is_replaced_in_its_turn(fresh: Cluster, tmp_path: Path):
     fresh.up()
-    point = fresh.mount("killed", program=(PATIENT,))
+    point = fresh.mount("killed", program=(OLD_KERNEL, PATIENT))
     for top in (tmp_path, point):
         save_new_files(top)
     holder, log = fresh._mounts["killed"], fresh.state / "log/killed.log"
@@ -268,7 +287,8 @@ def test_the_successor_waits_for_servers_and_is_replaced_in_its_turn(fresh: Clus
     fresh.up()
     done = shoal("umount", point, "--state", fresh.state)
     assert "not committed yet" not in done.stderr
-    assert fresh._mounts.pop("killed").wait(60) == 1
+    fresh._mounts.pop("killed").wait(60)
+    assert not os.path.ismount(point), "whether or not a new mount had replaced the dead one"
     assert contents(fresh.point) == contents(tmp_path)
 
 
@@ -307,10 +327,9 @@ def inherited(log: Path) -> list[int]:
 def test_a_successor_commits_a_full_queue(fresh: Cluster, tmp_path: Path, event: str, seed: int):
     """After a batch: the leader has applied it, and the process has not recorded that."""
     fresh.up()
-    point = fresh.mount("killed", f"metrics={MOUNT_METRICS}", (HOARDING, tmp_path))
-    holder, log, model = fresh._mounts["killed"], fresh.state / "log/killed.log", tmp_path / "model"
-    model.mkdir()
-    with fresh.unhung():
+    (model := tmp_path / "model").mkdir()
+    with Held(fresh, "killed", f"metrics={MOUNT_METRICS}", (OLD_KERNEL, HOARDING, tmp_path)) as held, fresh.unhung():
+        point, server, log = held.point, held.status.server, fresh.state / "log/killed.log"
         last = fill_queue((point, model), f"{event} {seed}")
         if event.endswith("after a batch"):
             (tmp_path / "kill").touch()
@@ -320,10 +339,10 @@ def test_a_successor_commits_a_full_queue(fresh: Cluster, tmp_path: Path, event:
             with pytest.raises(OSError, match=r"not connected|connection abort"):
                 (point / last).unlink()  # it waits for room
         else:
-            os.kill(server_of(holder.pid), signal.SIGKILL)
+            os.kill(server, signal.SIGKILL)
         if event == "leader and server":
             fresh.up()
-        assert holder.wait(COMMAND_S) == 1
+        held.wait_replaced(server)
         print("inherited:", counts := inherited(log))
         assert len(counts) == 1 + (event == "successor after a batch")
         applied = STEPS_TOGETHER_MAX * event.endswith("after a batch")  # a successor asks the leader about these first

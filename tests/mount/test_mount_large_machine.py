@@ -96,7 +96,10 @@ def test_a_checkpoint_during_an_epoch_keeps_both_right(cluster: Cluster, mnt: Pa
 
 @needs_resend
 def test_writes_that_receivers_have_accepted_survive_kills(cluster: Cluster, mnt: Path):
-    with Held(cluster, options=f"subdir=/{mnt.name}", program=PROGRAM) as held, ThreadPoolExecutor(RANKS) as pool:
+    with (
+        Held(cluster, options=f"holder,subdir=/{mnt.name}", program=PROGRAM) as held,
+        ThreadPoolExecutor(RANKS) as pool,
+    ):
         until_received_by_threads(held.point, held.status.server)
         fd = os.open(held.point / "alone", os.O_WRONLY | os.O_CREAT)
         try:

@@ -22,7 +22,7 @@ def test_readers_a_walk_and_a_writer_fit_a_cgroup_of_the_ceiling(fresh: Cluster)
             pytest.skip("no cgroup can be made here")
         fresh.up()
         pressure.prepare(fresh.point, names, file_mib)
-        with Held(fresh, options=f"memory={ceiling_mib}MiB", program=group.program()) as held:
+        with Held(fresh, options=f"holder,memory={ceiling_mib}MiB", program=group.program()) as held:
             pressure.press(held.point, names, file_mib)
             assert (group.kills, held.status.takeovers) == (0, 0)
     assert (fresh.point / "checkpoint").stat().st_size == 32 * file_mib * MIB

@@ -13,9 +13,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+import psutil
 import pytest
 
 from harness.cluster import COMMAND_S, Cluster
+from harness.mount_processes import kill_both
 from harness.refusals import failing
 from shoalfs.host import mountinfo, processes
 from shoalfs.host.state_dir import StateDir
@@ -158,7 +160,7 @@ def test_a_write_to_a_mount_with_sync_outlives_the_mount(mnt: Path, cluster: Clu
         process = cluster.process_at(point)
         descriptor = os.open(point / "open", os.O_CREAT | os.O_WRONLY)
         os.write(descriptor, b"written")
-        os.kill(process.pid, signal.SIGKILL)
+        kill_both(psutil.Process(process.pid).ppid())
         assert processes.wait_end(process, COMMAND_S)
         assert failing(os.close, descriptor) in (errno.ENOTCONN, errno.ECONNABORTED)
         cluster.run("umount", point, "--state", cluster.state)  # ends the session that is left, which others wait for

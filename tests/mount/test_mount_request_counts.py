@@ -106,7 +106,7 @@ def test_one_mount_creates_in_batches(cluster: Cluster, patient: list[Path], con
 
 
 @pytest.mark.in_ci("holder-0")
-@pytest.mark.parametrize(("options", "entries_max"), [("close=durable", 1), ("holder,close=commit", 2), ("holder", 0)])
+@pytest.mark.parametrize(("options", "entries_max"), [("close=durable", 1), ("holder,close=commit", 0), ("holder", 0)])
 def test_mounts_that_promise_more(cluster: Cluster, mnt: Path, options: str, entries_max: int):
     for_the_team(mnt)
     try:

@@ -7,7 +7,6 @@ import mmap
 import os
 import platform
 import random
-import signal
 import struct
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -20,7 +19,6 @@ from harness.cluster import Cluster
 from harness.faults.held import needs_resend
 from harness.posix import libc
 from harness.refusals import failing
-from shoalfs.host import processes
 
 _AIO_CALLS = {"x86_64": (206, 209, 208, 207), "aarch64": (0, 2, 4, 1)}  # setup, submit, getevents, destroy
 
@@ -92,11 +90,9 @@ def asynchronous(at: Path, opened, data: bytes) -> None:
 def test_write_that_asks_to_be_durable_outlives_its_mount(cluster: Cluster, mnt: Path, opened, write):
     """Linux sends no FSYNC after these."""
     point, data = cluster.mount("killed"), random.Random(1).randbytes(32 << 10)
-    process = cluster.process_at(point)
     write(point / mnt.name, opened, data)
-    os.kill(process.pid, signal.SIGKILL)
-    assert processes.wait_end(process, 10.0)
-    cluster.hide("killed", "--state", cluster.state).wait()  # which ends its session
+    cluster.kill_mount("killed")
+    cluster.run("umount", "-l", point, "--state", cluster.state)  # which ends its session
     assert (mnt / "f").read_bytes() == data
 
 

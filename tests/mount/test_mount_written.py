@@ -185,9 +185,7 @@ def test_closes_go_on_while_the_process_that_touches_stands_still_or_is_killed(c
 def test_the_process_that_touches_ends_with_a_mount_that_is_killed(cluster: Cluster, mnt: Path):
     point = cluster.mount("written", f"metrics={MOUNT_METRICS}")
     until_kept(lambda: (point / mnt.name / "f").write_bytes(LARGE[: 2 * MIB]))
-    errand, process = errand_of(cluster), cluster.process_at(point)
-    os.kill(process.pid, signal.SIGKILL)
-    assert processes.wait_end(process, 60)
+    errand = errand_of(cluster)
+    cluster.kill_mount("written")
     cluster.run("umount", point, "--state", cluster.state)
-    cluster.terminate("written")
     assert processes.wait_end(errand, 60)

@@ -105,6 +105,7 @@ STATED = {
     "operations/holder.md": [
         f"{restart_policy.FAILED_STARTS_MAX} successors in a row",
         f"{restart_policy.ENDS_MAX} servers end within",
+        f"has died {restart_policy.DEATHS_MAX} times within an hour",
     ],
     "operations/quotas.md": [
         f"more than {size(FREE_XATTR_BYTES)} of them",

@@ -66,7 +66,7 @@ struct request {
     struct gathered {
         char *to; /* gets the bytes of a WRITE; NULL: the rest is unused */
         char *recorder;
-        struct recorder_slot *slot; /* NULL: there is no holder */
+        struct recorder_slot *slot; /* NULL: the write is not recorded */
         unsigned turn;
         int wake;
     } gathered;

@@ -46,6 +46,11 @@ static bool is_full(const struct gathering *gathering)
            (gathering->run_count && gathering->bytes >= gathering->bytes_max);
 }
 
+static bool is_used_up(const struct write_permit *permit, const struct fuse_write_in *asked)
+{
+    return permit && permit->is_recorded && asked->size > permit->recorded_bytes_left;
+}
+
 static struct write_run *last_run_of(struct gathering *gathering, uint64_t node)
 {
     for (size_t at = gathering->run_count; at--;)
@@ -112,9 +117,11 @@ static bool reserve(struct gathering *gathering, struct request *request, const 
     struct write_run *run;
 
     assert_held(&gathering->lock);
-    if (!permit || !covers(permit, node, asked) || is_full(gathering))
+    if (!permit || !covers(permit, node, asked) || is_full(gathering) || is_used_up(permit, asked))
         return false;
-    if (!recorder_has_room(&gathering->recorder, asked->size) || !(run = run_for(gathering, node, asked, permit)))
+    if (permit->is_recorded && !recorder_has_room(&gathering->recorder, asked->size))
+        return false;
+    if (!(run = run_for(gathering, node, asked, permit)))
         return false;
     request->gathered = (struct gathered){.to = run->data + run->size, .turn = gathering->turn, .wake = -1};
     run->size += asked->size;
@@ -122,8 +129,12 @@ static bool reserve(struct gathering *gathering, struct request *request, const 
         run->slab->used_bytes += asked->size; /* only the last run of a slab can grow */
     run->writes++;
     run->written_ns = present_ns();
-    request->gathered.slot = recorder_reserve(&gathering->recorder, node, asked->offset, asked->size, run->written_ns);
-    request->gathered.recorder = gathering->recorder.memory.buf;
+    if (permit->is_recorded) {
+        permit->recorded_bytes_left -= asked->size;
+        request->gathered.slot =
+            recorder_reserve(&gathering->recorder, node, asked->offset, asked->size, run->written_ns);
+        request->gathered.recorder = gathering->recorder.memory.buf;
+    }
     gathering->bytes += asked->size;
     gathering->copies[gathering->turn]++;
     if (!gathering->has_woken &&
@@ -199,10 +210,11 @@ bool gathering_ask(struct gathering *gathering, const struct request *request)
     if (!gathering->ask || !parse_write(request, &asked))
         return false;
     mutex_lock(&gathering->lock);
-    was_full = is_full(gathering);
+    was_full = is_full(gathering) || is_used_up(permit_of(gathering, asked.fh), &asked);
     mutex_unlock(&gathering->lock);
-    done = PyObject_CallFunction(gathering->ask, "KKIO", (unsigned long long)asked.fh, (unsigned long long)asked.offset,
-                                 (unsigned int)asked.size, was_full ? Py_True : Py_False);
+    done = PyObject_CallFunction(gathering->ask, "KKIOI", (unsigned long long)asked.fh,
+                                 (unsigned long long)asked.offset, (unsigned int)asked.size,
+                                 was_full ? Py_True : Py_False, (unsigned int)request->header.pid);
     require(done);
     Py_DECREF(done);
     return true;
@@ -294,10 +306,11 @@ static PyObject *record_writes(PyObject *module, PyObject *args)
 static PyObject *permit_writes(PyObject *module, PyObject *args)
 {
     struct gathering *gathering = &session_of(module)->gathering;
-    unsigned long long handle, node, start, end, window_bytes, bytes_max, bytes_due;
+    unsigned long long handle, node, start, end, window_bytes, bytes_max, bytes_due, recorded_bytes;
     struct write_permit *permit;
 
-    if (!PyArg_ParseTuple(args, "KKKKKKK", &handle, &node, &start, &end, &window_bytes, &bytes_max, &bytes_due))
+    if (!PyArg_ParseTuple(args, "KKKKKKKK", &handle, &node, &start, &end, &window_bytes, &bytes_max, &bytes_due,
+                          &recorded_bytes))
         return NULL;
     permit = permit_of(gathering, handle);
     if (!gathering->take || !window_bytes || (permit && permit->node != node))
@@ -311,6 +324,8 @@ static PyObject *permit_writes(PyObject *module, PyObject *args)
         permit->start = start;
         permit->end = end;
         permit->window_bytes = window_bytes;
+        permit->is_recorded = recorded_bytes;
+        permit->recorded_bytes_left = recorded_bytes;
     }
     gathering->bytes_max = bytes_max;
     gathering->bytes_due = bytes_due;

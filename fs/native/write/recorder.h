@@ -1,5 +1,5 @@
 /*
- * The second copy of gathered writes under a holder, in memory that outlives the process. fs/handover/write_recorder.py
+ * The second copy of gathered writes, in memory that outlives the process. fs/handover/write_recorder.py
  * has the layout: the bytes, and from RECORDER_SLOTS_AT on a slot for every ``entry_min`` of them.
  *
  * Invariant: a slot has a length only when its other fields and its bytes are complete, whenever the process is killed.
@@ -22,7 +22,7 @@ struct recorder_slot {
 
 /* Under the gathering's lock. */
 struct recorder {
-    Py_buffer memory; /* ``buf`` NULL: there is no holder */
+    Py_buffer memory; /* ``buf`` NULL: nothing is recorded */
     size_t size, entry_min; /* the room for bytes, and the least that a write takes of it */
     size_t position; /* where the next write goes */
 };
@@ -32,7 +32,7 @@ static inline bool recorder_has_room(const struct recorder *recorder, size_t siz
     return !recorder->memory.buf || recorder->position + Py_MAX(size, recorder->entry_min) <= recorder->size;
 }
 
-/* There is room. Returns the slot, which lacks only the length; NULL: there is no holder. */
+/* There is room. Returns the slot, which lacks only the length; NULL: nothing is recorded. */
 static inline struct recorder_slot *recorder_reserve(struct recorder *recorder, uint64_t ino, uint64_t offset,
                                                      size_t size, int64_t written_ns)
 {

@@ -13,6 +13,8 @@
 struct write_permit {
     uint64_t handle, node, start, end;
     uint64_t window_bytes; /* runs end at multiples of it, where that is possible */
+    bool is_recorded; /* its writes go to the recorder, too */
+    uint64_t recorded_bytes_left; /* then Python decides again whether they do */
     uint64_t stream_start, stream_end; /* of the handle's last consecutive writes */
     struct slab *slab; /* its next run begins behind what is used of this; or NULL */
 };

@@ -54,8 +54,9 @@ class UnlinkRun:
         self._removed: dict[bytes, m.Inode] = {}
         self._steps: list[m.Step] = []
 
-    def unlink(self, name: bytes, removal: m.Removal | None = None) -> int | None:
-        """The time of the change. None: the run does not take it. The leases must not have expired."""
+    def unlink(self, name: bytes, removal: m.Removal | None = None, unique: int = 0) -> int | None:
+        """The time of the change. None: the run does not take it. The leases must not have expired. ``unique``: the
+        kernel's number of the request."""
         ino, cache, queue, removed = self._names.get(name), self._cache, self._queue, self._removed
         if ino is None or ino not in cache.writes or (inode := cache.inode(ino)) is None:
             return None
@@ -71,6 +72,7 @@ class UnlinkRun:
         request = m.Unlink(self._who, self._directory.ino, name, removal=removal)
         self._steps.append(step := step_of(_UNLINK, request, ino, at_ns))
         self._records.put(queue.last + len(removed), RecordedStep(step, (inode, self._directory)))
+        self._records.removed_at_once(unique, _UNLINK, inode)
         self._records.commit()
         return at_ns
 

@@ -93,10 +93,11 @@ class Mounter:
         options = ",".join((*(one for one in asked if one != checks.NO_HOLDER), "allow_other", f"subdir={path}"))
         with self._point_lock(point) as lock:
             if mounts.of_volume(volume_id, point) is not None:
-                if not mounts.is_dead(point):
+                if mounts.is_dead(point):
+                    status.wait_for_killed(self._state.session_file(point))  # its supervisor may replace it
+                if mounts.of_volume(volume_id, point) is not None and not mounts.is_dead(point):
                     return m.Empty()
                 log.warning("%s: the mount of %s has ended: mounting it again", point, volume_id)
-                status.wait_for_killed(self._state.session_file(point))
                 bind_mounts.unmount(point, lazy=True)
                 if loss := unmounting.take_loss(self._state.session_file(point)):
                     log.error("%s: %s", point, loss)
@@ -104,7 +105,9 @@ class Mounter:
             failure = self._start(where, point, options if checks.NO_HOLDER in asked else f"holder,{options}", lock)
             if _CANNOT_HOLD in failure and "holder" not in asked:
                 log.warning(
-                    "%s: mounted without `holder`, so a crash of its process ends the mount: %s", point, failure
+                    "%s: mounted without `holder`, so a crash of its server ends the mount for running pods: %s",
+                    point,
+                    failure,
                 )
                 failure = self._start(where, point, options, lock)
         if failure:

@@ -11,7 +11,9 @@ class Limit(NamedTuple):
     cost: str
 
 
-NO_HOLDER: Final = Limit("6.9", "no `-o holder` or `shoal handover`: a crash or an upgrade of a mount needs a remount")
+NO_HOLDER: Final = Limit(
+    "6.9", "running programs do not survive a crash of their mount, and there is no `shoal handover`"
+)
 LIMITS: Final = (
     Limit("5.12", "the Kubernetes driver cannot publish volumes"),
     Limit("5.16", "`shoal profile` may be unable to say how long a job waits for storage"),

@@ -29,9 +29,10 @@ log = logging.getLogger("shoal.host.unmounting")
 FLUSH_S: Final = 90.0  # without progress: longer than the process takes to give up
 STUCK_S: Final = 10.0  # without progress; then a mount notes that it has uncommitted changes
 MAY_BE_LOST: Final = "writes may be lost: the mount's process ended before it had committed them"
-KILLED: Final = "the mount was dead: the last writes to files that were open are lost"
+KILLED: Final = "the mount was dead: the last writes to files that were open may be lost"
 STILL_COMMITS: Final = "the mount is dead, and its last changes are not committed yet"
 REMEDY: Final = "fix what `shoal status` reports and try again"
+_LOOK_S: Final = 0.1
 _FORCED_S: Final = 3.0
 _WRITE_BACK_S: Final = 6.0  # a mount that goes on commits what was written within five seconds
 _LOSS_BYTES_MAX: Final = 1_000
@@ -57,7 +58,9 @@ def unmount(mounted: mountinfo.Mount, state: StateDir, *, force: bool = False, f
         return f"umount: {point}: unmounted, but writes may be lost: {why}: read its log"
     paths = session_files(mounted, state)
     if commit_check.is_dead(point):
-        has_ended = wait_ended(paths, _FORCED_S if force else commit_check.TIMEOUT_S)
+        has_ended = _wait_for_dead(point, paths, _FORCED_S if force else commit_check.TIMEOUT_S)
+        if has_ended is None and (new := mountinfo.mounted_at(point, mountinfo.mounts())) is not None:
+            return unmount(new, state, force=force, force_by=force_by)
         if not (has_ended or force):
             raise ShoalError(f"umount: {point}: {STILL_COMMITS}: {REMEDY}, or {force_by} to give them up")
         mountpoint.unmount(point, lazy=True)
@@ -71,6 +74,18 @@ def unmount(mounted: mountinfo.Mount, state: StateDir, *, force: bool = False, f
             raise
         return str(error)
     return outcome(point, paths)
+
+
+def _wait_for_dead(point: str, paths: Sequence[str], timeout_s: float) -> bool | None:
+    """Whether the processes of a dead mount end in this time. None: a new mount has replaced it."""
+    give_up_s = time.monotonic() + timeout_s
+    while not wait_ended(paths, _LOOK_S):
+        mounted = mountinfo.mounted_at(point, mountinfo.mounts())
+        if mounted is not None and mounted.is_shoal and not commit_check.is_dead(point):
+            return None
+        if time.monotonic() >= give_up_s:
+            return False
+    return True
 
 
 def _unmount_each(top: str, state: StateDir, *, force: bool, force_by: str) -> str:

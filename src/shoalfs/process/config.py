@@ -304,8 +304,8 @@ class MountTable(_Table, frozen=True, kw_only=True):
     no_lock: bool = False
     """flock and fcntl locks are local to this machine. Mount option: `nolock`."""
     holder: bool = False
-    """Keep the mount alive when its serving process is replaced, after a crash or for an upgrade. Programs only see a
-    pause (docs/operations/holder.md). Needs Linux 6.9."""
+    """Also keep a second copy of large sequential writes, which makes them slower, so that they survive a crash of the
+    mount's server like everything else (docs/operations/holder.md). Needs Linux 6.9."""
     subdir: str = ""
     """Directory of the cluster that becomes the root of the mount. Empty: the whole filesystem."""
     snapshot: str = ""

@@ -19,7 +19,7 @@ from sim.broken import Broken
 
 LIFE_S = 3_000  # of a process whose test has died
 DEATHS = ("killed server", "killed holder", "lost machine")
-"""The faults after which a mount is dead."""
+"""The faults after which a mount may be dead for a while."""
 NOISE = bytes(byte or 1 for byte in random.Random(0).randbytes(1 << 18))
 
 

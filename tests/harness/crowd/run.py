@@ -33,6 +33,7 @@ from harness.mount_processes import kill_both, server_of
 from harness.routes.choice import PACED, forced
 from harness.waits import wait_until
 from shoalfs.fs.holder import status
+from shoalfs.host import processes
 from shoalfs.host.state_dir import StateDir
 from sim.broken import Broken
 
@@ -57,28 +58,29 @@ FAULTS = {
     "lost machine": 1,
     "failover": 1,
 }
-"""Each with how often a round has it. A takeover is the kill of a server whose mount has the option `holder`, and all
-programs go on using that mount. One that is to die is used only by the program that asks for its death."""
-_LOSS = re.compile(f"(?!.*its process was ended by signal 9){LOSS.pattern}", LOSS.flags)
+"""Each with how often a round has it. A takeover is the kill of a server whose mount all programs go on using. A mount
+that meets one of DEATHS is used only by the program that asks for it, so these also suit kernels before 6.9."""
 FROZEN = {"frozen leader": "mds", "frozen chunkservers": "chunkserver", "takeover in an outage": "chunkserver"}
 
 
 @dataclass(frozen=True)
 class Setup:
-    has_holder: bool  # the first mount
+    has_takeovers: bool  # the first mount
+    options: str  # of that
     is_patient: bool  # no timer commits anything, so that a slow machine has the queues of a quick one
     blind: str  # the way in which no mount sees the calls of the programs, if any
     route: str
 
     @classmethod
     def of(cls, seed: int, blind: str = "", route: str = PACED) -> Setup:
-        return cls(has_holder=seed % 2 == 1 and CAN_RESEND, is_patient=seed % 4 >= 2, blind=blind, route=route)
+        options = "holder" if seed % 8 == 5 and CAN_RESEND else ""
+        return cls(seed % 2 == 1 and CAN_RESEND, options, is_patient=seed % 4 >= 2, blind=blind, route=route)
 
     def instead_of(self, fault: str) -> str:
         """A patient mount takes all calls for part of a burst, so with its machine any of them may be lost. So does one
         on the fast route, and one that sees no threads. The holder of that is the first process of a PID namespace,
         whose end kills the server too."""
-        if fault.startswith("takeover") and not self.has_holder:
+        if fault.startswith("takeover") and not self.has_takeovers:
             return "killed server"
         if self.blind == "unseen" and fault in DEATHS:
             return "killed server"
@@ -93,7 +95,7 @@ class Stage:
         self.points = [self._mount(number) for number in range(MOUNTS)]
 
     def _mount(self, number: int) -> Path:
-        options = "holder" if self.setup.has_holder and number == 0 else ""
+        options = self.setup.options if number == 0 else ""
         program = (PATIENT,) if self.setup.is_patient else ("-m", "shoalfs")
         return self.cluster.mount(f"m{number}", options, program, **BLIND.get(self.setup.blind, {}))
 
@@ -110,13 +112,19 @@ class Stage:
             self.cluster.kill("mds")
             yield
             self.cluster.up()
+        elif name == "killed server":
+            os.kill(server, signal.SIGKILL)
+            yield
+            wait_until(partial(self._has_successor, mount, own_pid), "the mount is back by itself", COMMAND_S)
         elif name in DEATHS:
-            if name == "lost machine":
-                kill_both(holder)
-            else:
-                os.kill(holder if name == "killed holder" else server, signal.SIGKILL)
+            orphan = processes.identity(server)
+            kill_both(holder) if name == "lost machine" else os.kill(holder, signal.SIGKILL)
             yield
             started.wait(COMMAND_S)
+            if name == "killed holder":
+                assert os.path.exists(self.points[mount] / "0"), "the server goes on"
+                processes.send(orphan, signal.SIGTERM)
+                assert processes.wait_end(orphan, COMMAND_S)
             self._mount(mount)
             wait_until(lambda: os.path.exists(self.points[mount] / "0"), "the new mount answers", COMMAND_S)
         else:
@@ -139,7 +147,7 @@ class Stage:
 
     def _has_successor(self, mount: int, killed: int) -> bool:
         now = status.read(status.path_of(StateDir(str(self.cluster.state)).session_file(str(self.points[mount]))))
-        return now is not None and now.serving and now.server != killed
+        return now is not None and now.serving and now.server != killed and (now.programs_go_on or not now.takeovers)
 
 
 @contextmanager
@@ -271,7 +279,7 @@ def run(
             with cluster.unhung():
                 counts += _play(stage, _programs(stage, f"{seed} {number}", str(number), cast, fault, share))
             print(f"round {number}: {cast}, {fault}: {time.monotonic() - began:.1f} s", flush=True)
-            check_logs(cluster, _LOSS, Broken)
+            check_logs(cluster, LOSS, Broken)
         for number in range(MOUNTS):
             cluster.umount(f"m{number}")
         if findings := cluster.findings():

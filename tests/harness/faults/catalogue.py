@@ -178,7 +178,7 @@ GUARDED = {
 """What no random test reaches, each with the reason, and the test that was written for it."""
 
 CROWD_SEEDS = {203: 6, 396: 6}
-"""Those of the crowd that CI runs, with their rounds. The first has a holder, and patient mounts."""
+"""Those of the crowd that CI runs, with their rounds. The first has takeovers, and patient mounts."""
 
 _OTHER_NAMES = "Names: |Rival: |are lost"  # by whichever meets it first
 
@@ -189,9 +189,7 @@ CROWD_FAULTS = {
     ),
     "a_failed_direct_write_truncates_the_file": _fault(396, "Refused: ", ignore_rollback=Give(None)),
     "a_refused_write_shows_in_a_mapping": _fault(396, "Refused: .*was refused: wrong bytes", drop_refused_bytes=Skip()),
-    "closed_files_die_with_the_process_of_their_mount": _fault(
-        203, _OTHER_NAMES, mount_has_holder=Give(lambda self: self.is_held)
-    ),
+    "closed_files_die_with_the_process_of_their_mount": _fault(203, _OTHER_NAMES, successor_inherits_queue=Skip()),
     "a_lone_close_returns_before_its_commit": _fault(396, _OTHER_NAMES, calls_before_burst=Give(0)),
     "several_mounts_win_one_rename": _fault(396, "Rival: .* winners", decoy_for_rename=Skip()),
     "a_moved_directory_gives_estale": _fault(

@@ -1,9 +1,10 @@
-"""`shoal`, with servers of a held mount that die at chosen moments: ``dying_mount.py SWITCH mount ...``.
+"""`shoal`, with servers that die at chosen moments: ``dying_mount.py SWITCH mount ...``.
 
 What the file SWITCH contains at that moment decides:
 
 * ``reply``: before the reply to each request that changes something or opens a file, unless it has come again;
 * ``command``: as soon as the command of such a request has left;
+* ``series``: before the reply to every 40th removal that is answered without a task, and to some such rmdirs;
 * ``records``: just before or after one in a hundred commits of its records;
 * ``0``: the next successor after its first commit of records, the one behind it after its second, and so on;
 * ``start``: before a successor serves;
@@ -29,6 +30,7 @@ from shoalfs.fs.handover.records import Records
 from shoalfs.fs.handover.succession import Succession
 from shoalfs.fs.vfs.parts import Parts
 from shoalfs.mds.client.request_batcher import RequestBatcher
+from shoalfs.mds.messages import Op
 
 SUCCESSORS_KILLED = 5
 SWITCH = Path(sys.argv[1])
@@ -39,6 +41,7 @@ answering, restore, run, carry_out, write = (
     RequestBatcher.carry_out,
     Records.write,
 )
+removed, removals = requests.Requests.removed_at_once, itertools.count()
 first_time: set[int] = set()
 commits = itertools.count()  # of this server; the holder, from which each is forked, makes none
 
@@ -59,10 +62,10 @@ def die_at(moment: str) -> None:
 
 
 @contextmanager
-def answering_or_dying(self, unique):
+def answering_or_dying(self, unique, thread=0):
     if not unique & requests.RESENT:
         first_time.add(unique)
-    with answering(self, unique):
+    with answering(self, unique, thread):
         yield
     if unique in first_time:
         die_at("reply")
@@ -90,6 +93,13 @@ def write_or_die(self, changes):
         os.kill(os.getpid(), signal.SIGKILL)
 
 
+def removed_or_die(self, unique, op, inode):
+    removed(self, unique, op, inode)
+    if is_set("series") and (next(removals) % 40 == 39 or (op == Op.RMDIR and inode.ino % 4 == 0)):
+        self._last_removal.commit()
+        die_at("series")
+
+
 def restore_or_die(self, *arguments):
     locks = restore(self, *arguments)
     die_at("start")
@@ -107,5 +117,6 @@ async def run_or_fail(self):
 
 requests.Requests.answering, Succession.restore = answering_or_dying, restore_or_die
 Parts.run, RequestBatcher.carry_out, Records.write = run_or_fail, carry_out_or_die, write_or_die
+requests.Requests.removed_at_once = removed_or_die
 writeback._PERIOD_S = 3_600.0  # no test depends on being quicker than write-back
 sys.exit(main(sys.argv[2:]))

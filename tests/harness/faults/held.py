@@ -1,4 +1,4 @@
-"""A mount with a holder, and programs that work on it while its server is killed.
+"""A mount whose supervisor a test watches, and programs that work on it while its server is killed.
 
 As a program: ``held.py NAME DIRECTORY STOP`` runs a workload until the file STOP exists, and at least once. It fails at
 the first error or wrong byte.
@@ -27,6 +27,7 @@ from shoalfs.host import mountinfo, mountpoint, processes
 from shoalfs.host.stale_session import end_session
 from shoalfs.host.state_dir import StateDir
 
+OLD_KERNEL = Path(__file__).with_name("old_kernel_mount.py")
 SAMPLES = 200
 MIB = 1 << 20
 
@@ -41,9 +42,10 @@ class Held:
         self, cluster: Cluster, name: str = "held", options: str = "", program=("-m", "shoalfs"), release: str = ""
     ) -> None:
         self.cluster, self.name = cluster, name
+        self.has_lost = False  # a test sets it if it makes the mount lose changes
         self._log_path = cluster.state / "log" / f"{name}.log"
         self._log_path.unlink(missing_ok=True)
-        self.point = cluster.mount(name, f"holder,{options}", program, release=release)
+        self.point = cluster.mount(name, options, program, release=release)
         self._path = status.path_of(StateDir(str(cluster.state)).session_file(str(self.point)))
         self._servers: set[processes.Identity] = set()
         self.wait_serving()
@@ -54,7 +56,7 @@ class Held:
 
     def __exit__(self, failure: object, *_: object) -> None:
         if failure is None and processes.is_running(self.holder):
-            self.cluster.umount(self.name)
+            self.cluster.umount(self.name, may_have_lost=self.has_lost)
             assert status.read(self._path) is None
             return
         processes.send(self.holder, signal.SIGSTOP)
@@ -84,6 +86,17 @@ class Held:
         mounted = mountinfo.mounted_at(str(self.point), mountinfo.mounts())
         end_session(dataclasses.replace(mounted, point="/copy"), str(self.cluster.state))
 
+    def wait_replaced(self, killed: int) -> None:
+        """Until another server than this one serves: a successor, or that of a new mount."""
+
+        def serves() -> bool:
+            now = self.status
+            return (
+                now is not None and now.serving and now.server != killed and (now.programs_go_on or not now.takeovers)
+            )
+
+        wait_until(serves, "the next server", 60)
+
     def wait_serving(self, takeovers: int = 0) -> None:
         def serves() -> bool:
             now = self.status
@@ -92,7 +105,7 @@ class Held:
         wait_until(serves, f"a server after {takeovers} takeovers", 60)
 
     def kill(self, meanwhile: Callable[[], object] | None = None) -> None:
-        """SIGKILL the server; returns when its successor serves. ``meanwhile`` is called while there is none."""
+        """SIGKILL the server; returns when the next one serves. ``meanwhile`` is called while there is none."""
         before = self.status
         if meanwhile is not None:
             os.kill(before.holder, signal.SIGSTOP)
@@ -102,7 +115,7 @@ class Held:
                 meanwhile()
         finally:
             os.kill(before.holder, signal.SIGCONT)
-        self.wait_serving(before.takeovers + 1)
+        self.wait_replaced(before.server)
 
 
 def kill_during_work(held: Held, directory: Path, scratch: Path, kills: int, seed: int = 1) -> None:

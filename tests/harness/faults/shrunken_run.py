@@ -88,7 +88,7 @@ class ClusterStage(Stage):
         if setup.holder:
             switch.write_text("")
             program = (DYING, switch) if setup.holder == "dying" else ("-m", "shoalfs")
-            self._held = stack.enter_context(Held(cluster, self.names[0], setup.options, program))
+            self._held = stack.enter_context(Held(cluster, self.names[0], f"holder,{setup.options}", program))
             stack.callback(switch.write_text, "")
         self._plain = range(bool(setup.holder), len(self.names))
         self.mortal = tuple(self._plain) if setup.has_crashes else ()

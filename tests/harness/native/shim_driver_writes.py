@@ -31,7 +31,7 @@ class Writer:
     def __init__(self, shim, session) -> None:
         self.shim, self.session = shim, session
         self.ranges: dict[int, tuple[int, int]] = {}
-        self.bytes_max = 1 << 20
+        self.bytes_max, self.recorded_bytes = 1 << 20, 1 << 60
         self.asked: list[tuple] = []
         self.runs: list[tuple] = []
         self._uniques = itertools.count(100, 2)
@@ -39,7 +39,7 @@ class Writer:
         self.recorder: WriteRecorder | None = None
         shim.on_writes(self._ask, self.take, self.due)
 
-    def _ask(self, handle, offset, size, is_full):
+    def _ask(self, handle, offset, size, is_full, thread):
         self.asked.append((handle, offset, size, is_full))
         if is_full:
             self.take(False)
@@ -47,7 +47,8 @@ class Writer:
             self.permit(handle)
 
     def permit(self, handle):
-        self.shim.permit_writes(handle, handle // 2, *self.ranges[handle], WINDOW, self.bytes_max, self.bytes_max // 2)
+        limits = WINDOW, self.bytes_max, self.bytes_max // 2, self.recorded_bytes
+        self.shim.permit_writes(handle, handle // 2, *self.ranges[handle], *limits)
 
     def take(self, ends):
         runs, position = self.shim.take_writes(ends)
@@ -133,7 +134,7 @@ def _check_slabs(writer: Writer) -> None:
         shim.keep_slabs(kept_bytes, False)
         for _ in range(400):
             handle, size = rng.choice((2, 4)), rng.choice((100, 100_000, 128 << 10, 128 << 10, 128 << 10))
-            shim.permit_writes(handle, handle // 2, *EVERYTHING, 4 << 20, 1 << 30, 1 << 30)
+            shim.permit_writes(handle, handle // 2, *EVERYTHING, 4 << 20, 1 << 30, 1 << 30, 0)
             assert writer.write(handle, offsets[handle], bytes(source[offsets[handle] % (1 << 20) :][:size]))
             offsets[handle] += size
             if rng.random() < 0.1:
@@ -248,6 +249,14 @@ def check_against_receivers(shim, session, rounds: int) -> None:
     shim.pause_threads()
     shim.record_writes(*WriteRecorder(records, memory, 4 << 20).share(writer.end)[:3], (4 << 20) - WINDOW)
     assert [writer.write(2, 0, b"room for one") for _ in range(2)] == [True, False]
+    writer.recorded_bytes = 0
+    assert writer.write(2, 0, b"a stream needs no room")
+    writer.end()
+    shim.record_writes(*WriteRecorder(records, memory, 4 << 20).share(writer.end))
+    writer.recorded_bytes = 10
+    writer.taken()
+    assert all(writer.write(2, 4 * number, b"four") for number in range(3))
+    assert writer.asked == [(2, 0, 4, False), (2, 8, 4, True)], "Python decides again whether writes are recorded"
 
 
 def _check_refused_writes(shim, session) -> None:

@@ -53,13 +53,14 @@ class Fuzzer:
         self.shim.on_buffered(lambda node, over: self._check(self.shim.take_buffered(node)))
         self.shim.on_writes(self._permit, self.shim.take_writes, -1)
 
-    def _permit(self, handle: int, offset: int, size: int, is_full: bool) -> None:
+    def _permit(self, handle: int, offset: int, size: int, is_full: bool, thread: int) -> None:
         if is_full:
             self.shim.take_writes(self.rng.random() < 0.5)
         if self.rng.random() < 0.5:
             node = self.permitted.setdefault(handle, (self.shim.current() or (0, 0, 0))[2])
             start, end = sorted((self._edge(64), self._edge(64)))
-            self.shim.permit_writes(handle, node, start, end, self._edge(26) or 1, self._edge(26), self._edge(26))
+            limits = self._edge(26) or 1, self._edge(26), self._edge(26), self._edge(26)
+            self.shim.permit_writes(handle, node, start, end, *limits)
 
     def _pass_on(self, *request: object) -> bool:
         self.passed_on += 1

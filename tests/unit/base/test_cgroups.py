@@ -50,7 +50,7 @@ def test_mount_in_a_small_container_on_a_large_machine_is_small(monkeypatch):
     def sizes(quota, limit_bytes, **table):
         monkeypatch.setattr(machine_processors, "quota", lambda: quota)
         monkeypatch.setattr(mount, "_total_bytes", lambda: limit_bytes)
-        options = mount.MountOptions("/mnt", MountTable(**table), is_held=True)
+        options = mount.MountOptions("/mnt", MountTable(**table))
         budget = options.budget
         return options.receivers, options.recorder_bytes // MIB, budget.cache_bytes // MIB, budget.dirty_bytes // MIB
 

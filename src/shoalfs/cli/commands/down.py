@@ -106,7 +106,7 @@ def end_mount(directory: StateDir, record: RunRecord, *, force: bool = False) ->
             say(f"{record.point}: unmounted, and still committing what was written")
     server = None if held is None else status.running_server(held)
     processes.stop(record.process, STOP_S)
-    if server is not None and processes.send(server, signal.SIGKILL):  # it would outlast a holder that was killed
+    if server is not None and processes.send(server, signal.SIGKILL):  # it would outlast a supervisor that was killed
         processes.wait_end(server, STOP_S)
     return unmounting.outcome(record.point, sessions)
 

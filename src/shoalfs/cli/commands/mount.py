@@ -193,9 +193,8 @@ def mount_options(config: Config, point: str, session_file_path: str = "", wait_
     from shoalfs.fs.fuse.mount import MountOptions
 
     table = config.mount
-    is_held = table.holder or is_upgrade()
     cluster = config.cluster
-    options = MountOptions(point, table, cluster.id_bytes, session_file_path, round(wait_s * 1000), is_held)
+    options = MountOptions(point, table, cluster.id_bytes, session_file_path, round(wait_s * 1000))
     if not cluster.filesystem:
         return options
     name = f"{os.path.basename(cluster.directory)}/{cluster.filesystem}"
@@ -206,6 +205,7 @@ def _serve(
     settings: Settings, arguments: list[str], point: str, state: StateDir, readiness: daemon.Readiness, wait_s: float
 ) -> None:
     from shoalfs.fs.fuse import mount as mounting
+    from shoalfs.fs.holder.process import hold, is_passed_trial
     from shoalfs.mds.client.machine_upkeep import with_upkeep
     from shoalfs.process.heap import KEPT_BYTES, reuse_large_buffers
 
@@ -217,20 +217,13 @@ def _serve(
 
         if not is_upgrade():
             cache.check_settings(config.mount)
-    inheritance = None
-    if options.has_holder:
-        from shoalfs.fs.holder.process import hold, is_passed_trial
-
-        if is_passed_trial(partial(_try_cluster, options, config)):
-            raise typer.Exit
-        outcome = hold(arguments, point, options.session_file_path, readiness, programs_go_on=options.is_held)
-        if isinstance(outcome, int):
-            raise typer.Exit(outcome)  # this is the holder, and the mount has ended
-        inheritance = outcome
-        if inheritance.takeovers:
-            options = dataclasses.replace(options, start_ms=mounting.START_MS)
-        if inheritance.takeovers and not options.is_held:  # it only commits, and the next mount may need the port
-            settings.config = config = replace(config, mount=replace(config.mount, metrics=HostPort("")))
+    if is_passed_trial(partial(_try_cluster, options, config)):
+        raise typer.Exit
+    inheritance = hold(arguments, point, options.session_file_path, readiness, config.mount.outage_limit_ms / 1000)
+    if isinstance(inheritance, int):
+        raise typer.Exit(inheritance)  # this is the supervisor, and the mount has ended
+    if not inheritance.programs_go_on:  # it only commits, and the next mount may need the port
+        settings.config = config = replace(config, mount=replace(config.mount, metrics=HostPort("")))
     if config.mount.cache:
         cache.start_for_mount(config.mount, arguments[arguments.index(point) + 1 :])
     serve = partial(mounting.run, options, carriers_of(config), readiness.waiting, inheritance)

@@ -71,6 +71,7 @@ def as_rows(found: MdsStatus) -> list[dict[str, Any]]:
             "renewed_ms_ago": s.renewed_ms_ago,
             "leases": s.leases,
             "silent": s.is_silent,
+            "crash": s.crash,
             "waits_for": list(s.waits),
         }
         for s in found.sessions

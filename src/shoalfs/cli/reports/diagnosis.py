@@ -206,7 +206,7 @@ def notes(found: MdsStatus) -> list[str]:
     if networks := ", ".join(found.cleartext_networks):
         lines.append(f"file data is not encrypted within {networks}: see `shoal cluster cleartext`")
     lines += losses(found)
-    lines += waiting_clients(found) + silent_clients(found)
+    lines += waiting_clients(found) + silent_clients(found) + crashed_mounts(found)
     return lines + saturated(found) + slow_targets(found) + single_copies(found)
 
 
@@ -239,8 +239,20 @@ def silent_clients(found: MdsStatus) -> list[str]:
     if not silent:
         return []
     more = f", and {len(silent) - 1} more" if silent[1:] else ""
-    remedy = "if its client is gone for good, `shoal session evict` frees the removed files that it had open or cached"
+    remedy = (
+        "its client has died or is cut off: if that is gone for good, `shoal session evict` frees the removed files "
+        "that it had open or cached"
+    )
     return [f"session {silent[0].session} of {silent[0].client} is silent{more}: {remedy}"]
+
+
+def crashed_mounts(found: MdsStatus) -> list[str]:
+    """Mounts whose server has died lately, and that work again. One that stays dead has a silent session."""
+    crashed = [session for session in found.sessions if session.crash and not session.is_silent]
+    lines = [f"mount {one.client}: {one.crash}: read its log" for one in crashed[:_LOSERS_NAMED_MAX]]
+    if others := crashed[_LOSERS_NAMED_MAX:]:
+        lines.append(f"the servers of further mounts have died ({len(others)}): see `shoal session list -o json`")
+    return lines
 
 
 def saturated(found: MdsStatus) -> list[str]:

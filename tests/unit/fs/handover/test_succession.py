@@ -449,7 +449,9 @@ async def test_a_close_is_recorded_before_its_reply(process, no_timer):
         assert not Program(started).inside.data_path.is_dirty(ino)
 
 
-@pytest.mark.parametrize("has_new_leader", [False, True], ids=["same leader", "new leader"])
+@pytest.mark.parametrize(
+    "has_new_leader", [False, pytest.param(True, marks=pytest.mark.release)], ids=["same leader", "new leader"]
+)
 async def test_a_successor_owes_the_bytes_that_were_written_under_ranges(process, has_new_leader):
     """A new leader must hear of the ranges, and not of the whole file, of which another mount has a part."""
     async with process.cluster.client() as other:

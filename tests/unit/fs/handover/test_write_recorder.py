@@ -64,7 +64,7 @@ def test_a_successor_finds_the_uncommitted_writes_in_their_order(process, seed):
                 refused += 1
                 assert model, "an empty recorder has room"
         elif choice < 0.65:
-            marks.append((ino, step, process.recorder.mark()))  # a commit begins
+            marks.append((ino, step, process.recorder.moment()))  # a commit begins
         elif choice < 0.8 and marks:
             ino, began, mark = marks.pop(chance.randrange(len(marks)))
             process.recorder.remove(ino, mark)

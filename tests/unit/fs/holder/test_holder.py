@@ -1,4 +1,4 @@
-"""When a holder takes its server for dead, and when it gives up (fs/holder)."""
+"""When a supervisor takes its server for dead, and when it gives up (fs/holder)."""
 
 import signal
 import socket
@@ -12,7 +12,7 @@ from harness.waits import wait_until
 from shoalfs.base.errors import UserError, VersionMismatch
 from shoalfs.fs.handover.records import FORMAT, OLDEST_FORMAT
 from shoalfs.fs.holder.process import is_passed_trial
-from shoalfs.fs.holder.restart_policy import ENDS_MAX, FAILED_STARTS_MAX, RestartPolicy
+from shoalfs.fs.holder.restart_policy import DEATHS_MAX, ENDS_MAX, FAILED_STARTS_MAX, RestartPolicy
 from shoalfs.fs.holder.server import Server
 from shoalfs.fs.holder.status import UPGRADE
 
@@ -29,11 +29,22 @@ def test_successors_that_never_serve_end_the_restarts():
     assert "in a row" in policy.ended(1.0, has_served=False)
 
 
-def test_successors_that_wait_in_vain_end_the_restarts():
+def test_successors_wait_for_the_cluster_as_long_as_calls_would():
+    hard, limited = RestartPolicy(), RestartPolicy(outage_limit_s=60.0)
+    for policy in (hard, limited):
+        assert not policy.ended(1_000.0, has_served=True)
+        assert not policy.waited(1_299.0)
+    assert not any(hard.waited(1_300.0 + 30 * number) for number in range(10_000))
+    assert "for 300 s" in limited.waited(1_300.0)
+
+
+@pytest.mark.parametrize(("pause_s", "may_replace"), [(1.0, False), (401.0, True)])
+def test_a_mount_that_keeps_dying_stays_dead(pause_s, may_replace):
     policy = RestartPolicy()
-    assert not policy.ended(1_000.0, has_served=True)
-    assert not policy.ended(1_299.0, has_served=False)
-    assert "for 300 s" in policy.ended(1_300.0, has_served=False)
+    for number in range(DEATHS_MAX):
+        assert policy.may_replace
+        policy.died(number * pause_s)
+    assert policy.may_replace == may_replace
 
 
 def test_a_request_that_kills_each_server_ends_the_restarts():
