@@ -117,7 +117,7 @@ def link(sizes_kb: list[int], total_mb: int) -> None:
             relay.run(f"shoal cluster join {token}")
         print(f"{'file KB':>8}{'files':>8}{'s':>7}{'share':>7}   processor s")
         for size_kb in sizes_kb:
-            run_at(east, f"fill, {1000 * size_kb}, {min(total_mb * 10**6, size_kb * 50 * 10**6)}")
+            run_at(east, f"fill, {1000 * size_kb}, {min(total_mb * 10**6, size_kb * 20 * 10**6)}")
             before_s = processor_s(east), processor_s(west)
             took_s, sent_bytes, copier_s = run_at(relay, f"send, {1000 * size_kb}")
             used = f"{processor_s(east) - before_s[0]:.1f} + {copier_s:.1f} + {processor_s(west) - before_s[1]:.1f}"
@@ -189,7 +189,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("only", nargs="?", choices=("link", "tree"))
     parser.add_argument("--sizes", type=int, nargs="+", default=[100_000, 100, 4], metavar="KB", help="of the files")
-    parser.add_argument("--total", type=int, default=600, metavar="MB", help="of each size; at most 50,000 files")
+    parser.add_argument("--total", type=int, default=700, metavar="MB", help="of each size; at most 20,000 files")
     parser.add_argument("--files", type=int, nargs="+", default=[10_000, 1_000_000], help="in the trees")
     parser.add_argument("--turns", type=int, default=5)
     options = parser.parse_args()

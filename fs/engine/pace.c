@@ -17,6 +17,9 @@
 #define QUEUED_US 50000 /* what a server is asked for beyond its delay */
 #define SERVER_WINDOW_BYTES_MIN (3u << 20) /* two steps of readahead: one is sent while the next is read from disk */
 #define WIRE_US_PER_BYTE 0.01 /* 100 MB/s: a core decrypts several times as much */
+#define FAR_US 50000 /* if all servers have this delay, they are at another site */
+/* Runs that share a long link end together, and it would then idle for a round trip. So further ones are under way. */
+#define FAR_BYTES (2.0 * RUN_BYTES_MAX)
 #define SAMPLED_MAX 64 /* servers whose median is the typical speed */
 #define SLOW_DISK_FACTOR 3
 #define SLOW_DISK_US 2000
@@ -115,6 +118,8 @@ size_t pace_window_bytes(const struct engine *engine, const struct server *serve
 {
     double bytes = (double)(QUEUED_US + 2 * server->pace.delay_us) / pace_us_per_byte(engine, server);
 
+    if (engine->is_far)
+        bytes += FAR_BYTES;
     if (bytes > (double)engine->api.cache_bytes)
         bytes = (double)engine->api.cache_bytes;
     return larger((size_t)bytes, SERVER_WINDOW_BYTES_MIN);
@@ -139,7 +144,7 @@ static int compare_paces(const void *first, const void *second)
 void pace_survey(struct engine *engine, int64_t now_us)
 {
     double paces[SAMPLED_MAX], bytes = 2.0 * RUN_BYTES_MAX * (double)engine->map.servers_count;
-    size_t measured = 0, bytes_max = engine->api.cache_bytes / 2;
+    size_t measured = 0, near = 0, bytes_max = engine->api.cache_bytes / 2;
 
     assert_held(&engine->lock);
     for (size_t i = 0; i < engine->map.servers_count; i++) {
@@ -151,7 +156,11 @@ void pace_survey(struct engine *engine, int64_t now_us)
         if (measured < SAMPLED_MAX)
             paces[measured++] = server->pace.busy_us / server->pace.bytes;
         bytes += 2 * (double)server->pace.delay_us * server->pace.bytes / server->pace.busy_us;
+        near += server->pace.delay_us < FAR_US;
     }
+    engine->is_far = measured && !near;
+    if (engine->is_far)
+        bytes += 2 * FAR_BYTES;
     qsort(paces, measured, sizeof *paces, compare_paces);
     if (measured)
         engine->typical_us_per_byte = paces[(measured - 1) / 2];

@@ -390,6 +390,7 @@ struct engine {
     LIST_HEAD(, link) links;
     TAILQ_HEAD(, batch) batches;
     double typical_us_per_byte;
+    bool is_far; /* all servers that were measured answer late */
     size_t hedge_bytes; /* the budget */
     enum {
         NO_REVIEWS,

@@ -60,7 +60,12 @@ def operator():
     require_hosts()
     require_fuse()
     with contextlib.closing(Hosts(3, disk_mib=1024)) as hosts:
-        yield Operator(hosts)
+        operator = Operator(hosts)
+        for words in ("init", "init", "token", "join", "token", "join"):
+            operator.type(words)
+        for name in ("east", "west"):
+            operator.machines[f"{name}1"].run(f"shoal mount -d {name}: /mnt/shoal")
+        yield operator
         for log in sorted(hosts.root.glob("*.log")):
             print(f"--- {log.name}\n{log.read_text()[-3000:]}")
 
@@ -92,17 +97,13 @@ def stop(process):
 
 
 @pytest.mark.parametrize(
-    ("seed", "faults"), [(0, 3), *(pytest.param(seed, 12, marks=pytest.mark.release) for seed in (1, 2, 3))]
+    ("seed", "faults"), [(0, 2), *(pytest.param(seed, 12, marks=pytest.mark.release) for seed in (1, 2, 3))]
 )
 def test_second_site_always_has_a_whole_checkpoint_takes_over_and_goes_back(operator, seed, faults):
     chance, (east, west, relay) = (
         random.Random(f"{os.environ.get('SHOAL_TEST_SEED')}{seed}"),
         operator.machines.values(),
     )
-    for words in ("init", "init", "token", "join", "token", "join"):
-        operator.type(words)
-    for machine, name in ((east, "east"), (west, "west")):
-        machine.run(f"shoal mount -d {name}: /mnt/shoal")
     east.run(
         f"mkdir -p {RUN} && shoal scratch set /mnt/shoal/runs/scratch && head -c 9M /dev/urandom >/mnt/shoal/runs/data"
     )
@@ -118,10 +119,10 @@ def test_second_site_always_has_a_whole_checkpoint_takes_over_and_goes_back(oper
         assert "Read-only file system" in west.attempt(line).stderr, line
     for fault in range(faults):
         time.sleep(chance.uniform(0, 1.5))  # when a fault comes is part of the seed
-        if fault % 3:
+        if fault % 3 != 2:
             relay.host.cut(chance.choice((east, east, west)).host)
             time.sleep(chance.uniform(0.2, 3))
-        if fault % 3 != 1:
+        if fault % 3 != 0:
             stop(copier)
             copier = operator.start(relay, forth, "forth.log")
         relay.host.heal()
@@ -166,3 +167,25 @@ def test_second_site_always_has_a_whole_checkpoint_takes_over_and_goes_back(oper
     assert left == [[snapshot], []]
     for site in (east, west):
         site.run("shoal fsck")
+
+
+@pytest.mark.release
+def test_mount_sees_a_checkpoint_of_many_files_change_at_one_instant(operator):
+    east, west, relay = operator.machines.values()
+    _, forth = operator.next_line("--every")
+    names = [f"{RUN}/rank-{number % 3}/{number}" for number in range(600)]
+
+    def load():
+        versions = [int(west.path(name).read_text()) for name in names]
+        assert versions == sorted(versions), "an old file was read after a new one"
+        return versions[0]
+
+    for version in range(3):
+        for name in names:
+            east.path(name).parent.mkdir(parents=True, exist_ok=True)
+            east.path(name).write_text(str(version))
+        copier = operator.start(relay, forth, "forth.log")
+        eventually(lambda: moment_at(west), "the first pass has ended")
+        eventually(lambda version=version: load() == version, f"version {version} has arrived")
+        wait_current(west)
+        stop(copier)

@@ -100,15 +100,15 @@ async def test_requests_of_a_pass_do_not_grow_with_the_tree(tmp_path):
 
 async def test_killed_pass_does_not_send_again_what_has_arrived(tmp_path):
     async with two_sites(tmp_path) as (east, west):
-        for number in range(4):
+        for number in range(3):  # one job takes two of these at a time
             await east.client.write(f"/top/{number}", LARGE)
-        begun = iter(range(4))
+        begun = iter(range(3))
 
         def is_third_file(method, request):
-            return method is m.MUTATE and request.commands[0].op == m.Op.TMPFILE and next(begun) == 2
+            return method is m.MUTATE and any(one.op == m.Op.TMPFILE and next(begun) == 2 for one in request.commands)
 
         assert await killed(partial(mirror, east, west, Passes(jobs=1)), is_third_file)
-        assert (await mirror(east, west)).sent_bytes == 2 * len(LARGE)
+        assert (await mirror(east, west)).sent_bytes == len(LARGE)
         await assert_equal(east, west)
 
 

@@ -8,18 +8,17 @@ import typer
 
 from shoalfs.base import values
 from shoalfs.base.errors import UserError
-from shoalfs.base.filesystems import FIRST
 from shoalfs.base.units import size
 from shoalfs.cli.options import ClusterOptions, parsed
 from shoalfs.cli.output import Format, OutputOption, print_line, print_rows
 from shoalfs.cli.readable import date
 from shoalfs.client.connect import find_cluster
 from shoalfs.client.mirrors import copy, passes
-from shoalfs.client.mirrors.site import Address, opened
+from shoalfs.client.mirrors.site import Address, name_of, opened
 from shoalfs.client.transfer.places import Access
 from shoalfs.client.transfer.report import Options, Report
 from shoalfs.fs.vfs.connection import Cluster
-from shoalfs.host import joined, typed_paths
+from shoalfs.host import typed_paths
 from shoalfs.host.connection import ClusterChoice, Operator, call
 from shoalfs.mds.client.mirrors import MirrorClient
 from shoalfs.mds.messages.mirrors import Mirror, MirrorListing, Role
@@ -60,7 +59,7 @@ def keep_current(
             found, _ = find_cluster(source_access.cluster, "", source_access.config, None)
         except ConnectionError as error:
             raise UserError(f"sync: --from-cluster: {error}") from error
-        source_at = Address(found, _name(found), typed_paths.read_path(source).path)
+        source_at = Address(found, name_of(found), typed_paths.read_path(source).path)
 
     def on_pass(record: Mirror, report: Report) -> None:
         counts = report.counts
@@ -168,9 +167,4 @@ def _address(cluster: ClusterChoice, text: str) -> Address:
     reach = cluster.locate(path)
     machine = str(reach.machine.directory) if reach.machine and reach.filesystem else ""
     found = Cluster(reach.mds, reach.cluster_id, reach.carriers(), "", machine)
-    return Address(found, _name(found), path.path)
-
-
-def _name(cluster: Cluster) -> str:
-    config = joined.config_with(cluster.nodes)
-    return joined.filesystem_of(config).removesuffix(f"/{FIRST}") if config else cluster.nodes[0]
+    return Address(found, name_of(found), path.path)

@@ -13,13 +13,12 @@ from msgspec.structs import replace
 from xxhash import xxh3_64_hexdigest
 
 from shoalfs.base.errors import PosixError, ShoalError, UnknownMethod, UserError
-from shoalfs.base.filesystems import FIRST
 from shoalfs.base.ids import InodeId
 from shoalfs.client.connect import Target, find_cluster
 from shoalfs.client.datasets.catalog import Reference
 from shoalfs.client.errors import ungrouped
+from shoalfs.client.mirrors.site import name_of
 from shoalfs.fs.vfs.connection import Cluster
-from shoalfs.host import joined
 from shoalfs.host.connection import LEADER_TIMEOUT_MS, own_name
 from shoalfs.mds.client.leader_finder import LeaderFinder
 from shoalfs.mds.client.mirrors import MirrorClient
@@ -43,8 +42,7 @@ class Site(NamedTuple):
     def find(cls, target: Target, config: str | None, state: str | None) -> Site:
         """Asks no server. Raises ConnectionError."""
         cluster, root = find_cluster(target, "", config, state)
-        named = joined.config_with(cluster.nodes)
-        return cls(cluster, joined.filesystem_of(named).removesuffix(f"/{FIRST}") if named else cluster.nodes[0], root)
+        return cls(cluster, name_of(cluster), root)
 
     def path_of(self, name: str) -> bytes:
         return os.fsencode("/" + os.path.normpath(f"{self.root}/{name}").lstrip("/"))

@@ -7,6 +7,7 @@ from contextlib import asynccontextmanager
 from typing import Final, NamedTuple
 
 from shoalfs.base.errors import PosixError
+from shoalfs.base.filesystems import FIRST
 from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.base.snapshot_numbers import shown
 from shoalfs.client.client import AsyncClient, rooted
@@ -18,6 +19,7 @@ from shoalfs.client.transfer.cluster import ClusterTree
 from shoalfs.client.transfer.entries import is_of_file
 from shoalfs.client.transfer.places import record_no_reads
 from shoalfs.fs.vfs.connection import Cluster
+from shoalfs.host import joined
 from shoalfs.host.connection import own_name
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.leader_finder import LeaderFinder
@@ -46,6 +48,12 @@ class Address(NamedTuple):
 
     def __str__(self) -> str:
         return f"{self.name}:{self.path}"
+
+
+def name_of(cluster: Cluster) -> str:
+    """For people."""
+    config = joined.config_with(cluster.nodes)
+    return joined.filesystem_of(config).removesuffix(f"/{FIRST}") if config else cluster.nodes[0]
 
 
 class Site(NamedTuple):

@@ -9,7 +9,7 @@ import os
 import stat
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
-from itertools import groupby
+from itertools import batched, groupby
 from typing import Final
 
 from msgspec.structs import replace
@@ -22,12 +22,13 @@ from shoalfs.client.mirrors.plan import Plan
 from shoalfs.client.mirrors.site import Name, Site
 from shoalfs.client.transfer.cluster import ClusterTree
 from shoalfs.client.transfer.copier import Copier, batches
-from shoalfs.client.transfer.entries import Entry, Pair, for_each, is_of_file
+from shoalfs.client.transfer.entries import SMALL_BYTES, Entry, Pair, for_each, is_of_file
 from shoalfs.client.transfer.report import Options, Report
 from shoalfs.mds import messages as m
 
 AT_A_TIME: Final = 128  # requests that wait for a distant leader together
 _PATCHED_TOGETHER: Final = 16
+_JOB_BYTES_MIN: Final = 4 * SMALL_BYTES  # a large file costs several round trips, in which others must fill the link
 _CLOSED: Final = stat.S_IFDIR | stat.S_IRWXU
 
 
@@ -144,9 +145,11 @@ class Staging:
     def _batches(self) -> Iterator[list[Pair]]:
         for page in self.plan.ledger.postponed("file"):
             pairs: list[Pair] = [(entry, None) for entry in self._missing(page)]
-            yield from batches([pair for pair in pairs if not self._is_patched(pair[0])])
             patched = [pair for pair in pairs if self._is_patched(pair[0])]
-            yield from (patched[at : at + _PATCHED_TOGETHER] for at in range(0, len(patched), _PATCHED_TOGETHER))
+            whole = [pair for pair in pairs if not self._is_patched(pair[0])]
+            yield from batches([pair for pair in whole if pair[0].size_bytes <= SMALL_BYTES])
+            yield from _filling([pair for pair in whole if pair[0].size_bytes > SMALL_BYTES])
+            yield from map(list, batched(patched, _PATCHED_TOGETHER, strict=False))
 
     def _missing(self, entries: Iterable[Entry]) -> list[Entry]:
         missing = []
@@ -165,6 +168,17 @@ class Staging:
             await copier.patch(entry, None, b"", ((0, entry.size_bytes),))
         else:
             await copier.patch(entry, self.plan.source if self.plan.is_reversed else self._base, kept.path, kept.ranges)
+
+
+def _filling(large: Iterable[Pair]) -> Iterator[list[Pair]]:
+    batch = list[Pair]()
+    for pair in large:
+        batch.append(pair)
+        if sum(entry.size_bytes for entry, _ in batch) >= _JOB_BYTES_MIN:
+            yield batch
+            batch = []
+    if batch:
+        yield batch
 
 
 async def _link(target: NumberedTree, entry: Entry) -> None:
