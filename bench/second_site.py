@@ -9,6 +9,7 @@ brings 100 changed files, one in each of 100 directories.
 """
 
 import argparse
+import logging
 import os
 import random
 import re
@@ -18,27 +19,29 @@ import subprocess
 import sys
 import time
 from contextlib import AsyncExitStack, closing
-from itertools import batched
+from itertools import batched, count
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-import msgspec
 import trio
 from msgspec.structs import replace
 
 from harness.in_process.mirrored_sites import End, Passes, mirror, two_sites
 from harness.machine.hosts import Hosts, run
 from harness.machine.machines import Machine, boot
-from shoalfs.base.ids import InodeId
 from shoalfs.client.connect import find_cluster
+from shoalfs.client.errors import do_each
 from shoalfs.client.mirrors import passes
 from shoalfs.client.mirrors.site import Address, connected, opened
 from shoalfs.client.transfer.cluster import ClusterTree
 from shoalfs.client.transfer.copier import batches
 from shoalfs.client.transfer.entries import SMALL_BYTES, Entry
 from shoalfs.mds import messages as m
+from shoalfs.mds.client.mirrors import MirrorClient
 from shoalfs.mds.messages.mirrors import Role
-from shoalfs.mds.messages.packed_files import packed
+from shoalfs.mds.model import dentry
+from shoalfs.mds.model import inode as inodes
+from shoalfs.mds.store.lmdb_store import LmdbStore
 
 MBIT = 200
 ROUND_TRIP_MS = 100
@@ -129,38 +132,41 @@ def link(sizes_kb: list[int], total_mb: int) -> None:
 
 
 async def fill_directly(end: End, files: int) -> None:
-    client = end.client
-
-    async def create(parent: InodeId) -> None:
-        steps = []
-        for name in range(FILES_PER_DIRECTORY):
-            ino, closed = await client.shared.vfs.whole_files.take_number(), m.NewAttributes(is_closed=True)
-            request = m.Create(client.user, parent, b"%d" % name, 0o644, True, ino=ino, attributes=closed)
-            steps.append(m.Step(m.Op.CREATE, msgspec.Raw(msgspec.msgpack.encode(request)), ino))
-        done = await client.shared.session.mutate(m.Op.STEPS, m.Steps(tuple(packed(steps))), m.Stepped)
-        assert [one.code for one in done.outcomes] == [0] * FILES_PER_DIRECTORY
-
-    top = (await client.stat("/top")).ino
-
-    async def make(number: int) -> None:
-        await create((await client.shared.vfs.mkdir(client.user, top, b"%d" % number, 0o755)).ino)
-
-    for some in batched(range(files // FILES_PER_DIRECTORY), 32, strict=False):
-        async with trio.open_nursery() as nursery:
-            for number in some:
-                nursery.start_soon(make, number)
+    """Empty files, as rows of the stopped leader's store. They count in no usage."""
+    client, top = end.client, (await end.client.stat("/top")).ino
+    names = (b"%d" % number for number in range(files // FILES_PER_DIRECTORY))
+    made = await do_each(lambda name: client.shared.vfs.mkdir(client.user, top, name, 0o755), names, 128)
+    await end.cluster.stop_mds()
+    with closing(LmdbStore.open(f"{end.cluster.mds_options.table.data_dir}/store")) as store:
+        for some in batched(made, 500, strict=False):
+            with store.write() as txn:
+                counters = inodes.load_counters(txn)
+                numbers = count(counters.next_ino)
+                for above in (inodes.load(txn, one.ino) for one in some):
+                    file = m.new_inode(above, ino=0, mode=stat.S_IFREG | 0o644, uid=0, gid=0, now_ns=0, pool=above.pool)
+                    for at in range(FILES_PER_DIRECTORY):
+                        inodes.store(txn, file := replace(file, ino=next(numbers)))
+                        dentry.put_rows(txn, above, b"%d" % at, file, above.next_cookie + at)
+                    cookie = above.next_cookie + FILES_PER_DIRECTORY
+                    inodes.store(txn, replace(above, size_bytes=FILES_PER_DIRECTORY, next_cookie=cookie))
+                added = (next_ino := next(numbers)) - counters.next_ino
+                inodes.store_counters(txn, replace(counters, next_ino=next_ino, inodes=counters.inodes + added))
+            await trio.sleep(0.05)  # for the heartbeats of the other clusters
+    await end.cluster.start_mds()
+    client.shared.metadata.drop_everything()
 
 
 async def mirror_directly(east: End, west: End, files: int) -> None:
     """The copy is made writable for that, and its present state is declared to be the last whole moment."""
     await mirror(east, west)
     for end, role in ((east, Role.SOURCE), (west, Role.COPY)):
+        mirrors = MirrorClient(end.leader)
+        (record,) = (await mirrors.all()).mirrors
+        record = await mirrors.set(replace(record, role=Role.SOURCE, whole="filled"))
+        await fill_directly(end, files)
         async with opened(end.address, is_copy=role is Role.COPY) as site:
-            (record,) = await site.records()
-            record = await site.mirrors.set(replace(record, role=Role.SOURCE, whole="filled"))
-            await fill_directly(end, files)
             await site.take(record.id, "filled")
-            await site.mirrors.set(replace(record, role=role, term=1, writer=site.client.shared.session.session))
+            await mirrors.set(replace(record, role=role, term=1, writer=site.client.shared.session.session))
 
 
 async def tree(counts: list[int], turns: int, directory: Path) -> None:
@@ -198,6 +204,7 @@ def main() -> None:
     if options.only != "tree":
         link(options.sizes, options.total)
     if options.only != "link":
+        logging.disable(logging.WARNING)  # of clients whose leader is stopped to be filled
         with TemporaryDirectory(dir="/var/tmp") as directory:
             trio.run(tree, options.files, options.turns, Path(directory))
 

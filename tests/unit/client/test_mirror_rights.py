@@ -47,6 +47,7 @@ async def test_former_owner_of_a_directory_reads_no_new_file(tmp_path, monkeypat
         assert not any(seen)
 
 
+@pytest.mark.in_ci("source")
 @pytest.mark.parametrize("owned", ["above the copy", "source"])
 async def test_owner_is_shut_out_by_a_directory_above_the_source(tmp_path, owned):
     async with two_sites(tmp_path) as (east, west):

@@ -307,6 +307,7 @@ async def test_takeover_with_keep_stops_going_back(tmp_path, is_repeated_without
         await assert_equal(east, west)
 
 
+@pytest.mark.release
 async def test_cache_that_becomes_ordinary_has_the_files_of_its_source(tmp_path):
     async with two_sites(tmp_path) as (east, west):
         for path in ("/top/first", "/top/second"):
@@ -328,6 +329,7 @@ async def test_cache_that_becomes_ordinary_has_the_files_of_its_source(tmp_path)
         await assert_equal(east, west)
 
 
+@pytest.mark.release
 async def test_larger_pass_replaces_a_checkpoint_at_one_instant(tmp_path, monkeypatch):
     names, versions = [f"/top/last/{name}" for name in ("model", "optimizer", "done")], []
 
@@ -351,6 +353,7 @@ async def test_larger_pass_replaces_a_checkpoint_at_one_instant(tmp_path, monkey
         assert {frozenset(one) for one in versions} == {frozenset([b"1"]), frozenset([b"2"])}
 
 
+@pytest.mark.release
 async def test_file_with_a_path_beyond_path_max_arrives(tmp_path):
     async def deepest(end, *, makes=False):
         client = rooted(end.client, (await end.client.stat("/top")).ino)
@@ -379,6 +382,7 @@ async def test_third_site_gets_no_moment_while_its_source_is_a_copy(tmp_path):
         await mirror(east, third)
 
 
+@pytest.mark.release
 async def test_renamed_source_goes_on_under_its_new_path(tmp_path):
     async with two_sites(tmp_path) as (east, west):
         await east.client.write("/top/model", LARGE)
@@ -435,6 +439,7 @@ async def test_damaged_file_holds_up_passes_until_it_is_removed(tmp_path, monkey
         await held_up_until(east, west, "damaged: no copy is intact", partial(east.client.unlink, path))
 
 
+@pytest.mark.release
 async def test_name_across_a_grant_holds_up_passes_until_it_is_back(tmp_path, monkeypatch):
     monkeypatch.setattr(passes, "_RETRY_S_MAX", 0.05)
     async with two_sites(tmp_path) as (east, west):
