@@ -31,6 +31,7 @@ from msgspec.structs import replace
 
 from shoalfs.base.errors import PosixError, SessionGone, ShoalError
 from shoalfs.base.ids import InodeId
+from shoalfs.base.limits import CLOSED_BYTES_MAX
 from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.step_records import Inherited, RecordedFile, RecordedStep
@@ -223,6 +224,8 @@ class PendingChanges:
         """
         if self._records.was_applied(m.Op.RENAME):
             return None
+        if self._is_large_and_pending(self._own.view.name((request.parent, request.name))):
+            await sync_source()  # a successor might lack its bytes, and create it empty under the new name
         await self._names.before_rename(request)
         if (pending := self._creates.rename(request)) is not None:
             await self._promise_renamed(pending)
@@ -239,6 +242,10 @@ class PendingChanges:
         if renamed is not None:
             self._records.applied(m.Op.RENAME, renamed)
         return renamed
+
+    def _is_large_and_pending(self, ino: object) -> bool:
+        file = self._core.files.peek(InodeId(ino)) if isinstance(ino, int) and ino in self._queue.files else None
+        return file is not None and file.size_bytes > CLOSED_BYTES_MAX
 
     async def _promise_renamed(self, ino: InodeId) -> None:
         """A rename is promised like a close, also if the file stays open: queue what was written, or else commit it."""

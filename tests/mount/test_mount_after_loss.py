@@ -37,6 +37,8 @@ for path in sys.stdin:
             file.write(bytes(40_000))
             if "synced" in path:
                 os.fsync(file)
+        if "stream" in path:
+            os.write(os.open(path.strip() + ".open", os.O_WRONLY | os.O_CREAT), bytes(3 << 20))
         print(0)
     except OSError as error:
         print(error.errno)
@@ -229,6 +231,26 @@ def test_a_job_is_fenced_until_it_ends_and_others_of_its_user_go_on(cluster, her
         loser.communicate()
         wait_until(lambda: not session_of(cluster)["fenced"], "the fence has ended with its job")
         assert writes(start(jobs[0]), "requeued")
+
+
+@needs_resend
+def test_a_lost_stream_fences_only_its_job_and_until_that_ends(cluster, mnt):
+    with Held(cluster, NAME, program=(PATIENT,)) as held, ExitStack() as stack:
+        held.has_lost, writes = True, partial(saves, here := held.point / mnt.name)
+        jobs = [stack.enter_context(cgroup.named(f"slurmstepd.scope/job_{os.getpid()}{one}")) for one in range(2)]
+        if None in jobs:
+            pytest.skip("this user may make no cgroup")
+        loser, other = (start_saver(stack, job) for job in jobs)
+        assert (writes(other, "earlier"), writes(loser, "stream")) == (True, True)
+        held.kill()
+        assert (writes(loser, "_SUCCESS"), writes(other, "later")) == (False, True)
+        loser.communicate()
+        wait_until(lambda: not fenced(here), "the fence has ended with its job")
+        assert writes(start_saver(stack, jobs[0]), "requeued")
+
+
+def fenced(directory):
+    return json.loads(shoal("acknowledge", directory, "--list", "--json").stdout)["fenced"]
 
 
 @pytest.mark.release

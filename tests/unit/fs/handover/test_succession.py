@@ -19,6 +19,7 @@ from shoalfs.base.errors import PosixError, SessionGone
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.method import Nothing
 from shoalfs.fs.fuse.takeover import can_resend
+from shoalfs.fs.handover.files import STREAM_BYTES
 from shoalfs.fs.handover.records import Records, Table
 from shoalfs.fs.handover.succession import Inheritance, Memory, Succession
 from shoalfs.fs.native.interface import Buffered
@@ -477,3 +478,66 @@ async def test_a_successor_owes_the_bytes_that_were_written_under_ranges(process
             await program.call(program.vfs.files.write, ours, 30_000, b"later")
             found = bytes(await other.vfs.files.read(theirs, 0, 40_000))
             assert (found[10_000:10_004], found[20_000:20_006], found[30_000:30_005]) == (b"ours", b"theirs", b"later")
+
+
+# --- streams, which are not recorded ---------------------------------------------------------------------------------
+
+STREAM = bytes(STREAM_BYTES + 1)
+
+
+async def test_a_stream_that_follows_the_start_of_a_commit_is_reported_as_lost(process, no_timer):
+    async with process(ORDERED) as started:
+        program = Program(started)
+        inode, number, _ = await program.call(program.vfs.create, ROOT, ROOT_INODE, b"f", 0o644, os.O_RDWR)
+        await program.call(program.vfs.files.write, number, 0, STREAM)
+        file = program.inside.data_path.find(inode.ino)
+        commit = file._committer.commit
+
+        async def overtaken(**how):
+            await commit(**how)
+            await program.call(program.vfs.files.write, number, len(STREAM), STREAM)
+
+        with patch.object(type(file._committer), "commit", lambda _, **how: overtaken(**how)):
+            await file.flush(durable=False)
+        assert not program.held.files.recorder.used_bytes
+    for _ in range(2):
+        async with process(ORDERED) as (_, vfs, _):
+            with pytest.raises(PosixError, match="lost"):
+                await vfs.files.flush(number)
+
+
+async def test_a_stream_does_not_take_an_earlier_close_with_it(process, no_timer):
+    async with process(ORDERED) as started:
+        program = Program(started)
+        await program.write(ROOT_INODE, b"first", os.O_WRONLY, b"")
+        inode, number, _ = await program.call(program.vfs.create, ROOT, ROOT_INODE, b"f", 0o644, os.O_RDWR)
+        await program.call(program.vfs.files.write, number, 0, closed := b"closed" * 10_000)
+        await program.vfs.files.flush(number)  # of a duplicate
+        await program.call(program.vfs.files.write, number, len(closed), STREAM)
+        assert inode.ino in program.inside.pending
+    async with process(ORDERED), process.cluster.client() as other:
+        assert (await other.read_file(b"f")).startswith(closed)
+
+
+async def test_a_lost_stream_does_not_appear_under_the_name_that_it_was_getting(process, no_timer, monkeypatch):
+    async with process(ORDERED) as started:
+        program, is_committing = Program(started), trio.Event()
+        await program.write(ROOT_INODE, b"first", os.O_WRONLY, b"")
+        inode, number, _ = await program.call(program.vfs.create, ROOT, ROOT_INODE, b"tmp", 0o644, os.O_RDWR)
+        await program.call(program.vfs.files.write, number, 0, STREAM)
+        assert inode.ino in program.inside.pending
+
+        async def never(**_):
+            is_committing.set()
+            program.held.steps.commit()
+            await trio.sleep_forever()
+
+        monkeypatch.setattr(program.inside.data_path.find(inode.ino), "flush", never)
+        program.held._nursery.start_soon(
+            program.call, program.vfs.rename, ROOT, ROOT_INODE, b"tmp", ROOT_INODE, b"whole", 0
+        )
+        await is_committing.wait()
+    async with process(ORDERED) as started:
+        session = Program(started).inside.session
+        listed = (await session.read(m.READDIR, m.ReadDir(ROOT, ROOT_INODE, 0, 100))).body.entries
+        assert {entry.name for entry in listed} == {b"first", b"tmp"}
