@@ -41,6 +41,7 @@ from shoalfs.mds.client.mirrors import MirrorClient
 from shoalfs.mds.messages.mirrors import Role
 from shoalfs.mds.model import dentry
 from shoalfs.mds.model import inode as inodes
+from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.lmdb_store import LmdbStore
 
 MBIT = 200
@@ -145,7 +146,8 @@ async def fill_directly(end: End, files: int) -> None:
                 for above in (inodes.load(txn, one.ino) for one in some):
                     file = m.new_inode(above, ino=0, mode=stat.S_IFREG | 0o644, uid=0, gid=0, now_ns=0, pool=above.pool)
                     for at in range(FILES_PER_DIRECTORY):
-                        inodes.store(txn, file := replace(file, ino=next(numbers)))
+                        file = replace(file, ino=next(numbers))
+                        records.INODE.store(txn, keys.inode(file.ino), file)
                         dentry.put_rows(txn, above, b"%d" % at, file, above.next_cookie + at)
                     cookie = above.next_cookie + FILES_PER_DIRECTORY
                     inodes.store(txn, replace(above, size_bytes=FILES_PER_DIRECTORY, next_cookie=cookie))
