@@ -4,15 +4,13 @@ It is an LMDB in a memfd, so a commit is atomic whenever the process is killed. 
 there is no mount to resume. One process at a time uses it, and in that only the main thread.
 
 A transaction of LMDB takes as long as a whole unlink, and most rows are removed within 50 ms. So a commit is only
-appended to a **log** behind the database, and counts once the log's length includes it. A full log is applied in one
-transaction, and then emptied. Applying it twice does no harm.
+appended to the journal (`fs/handover/journal.py`). When that is full, a **checkpoint** applies it in one transaction,
+with the native extension's files as one row, and then empties it. Applying it twice does no harm.
 
 :meth:`Table.put` and :meth:`Table.remove` take effect with the next :meth:`Records.commit`, from any caller. The main
 rule: what a reply promises is committed before the reply.
 """
 
-import mmap
-import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, Final
@@ -20,23 +18,28 @@ from typing import Any, Final
 import lmdb
 import msgspec
 
-FORMAT: Final = 6
+from shoalfs.base.ids import InodeId
+from shoalfs.fs.handover.journal import FileEntry, Journal, entries_in
+
+FORMAT: Final = 7
 """Of all that a successor inherits. Code with a lower one cannot take over."""
-OLDEST_FORMAT: Final = 5  # that of OLDEST_RELEASE; it has no log
+OLDEST_FORMAT: Final = 5  # that of OLDEST_RELEASE; it has no journal
 
 
 _MAP_BYTES: Final = 1 << 30  # address space; a million open files take a third of it
-LOG_BYTES: Final = 2 << 20
-_WORD_BYTES: Final = 8  # the log begins with its length, and so does each commit in it
+_FILES: Final = b"native files"  # the extension's entries at the last checkpoint
+_ENDED: Final = b"native files ended"  # the files whose entries a commit ends
 _encode = msgspec.msgpack.Encoder().encode
 _decode_changes = msgspec.msgpack.Decoder(dict[bytes, bytes | None]).decode
+_decode_inodes = msgspec.msgpack.Decoder(list[InodeId]).decode
 
 
 class Records:
     """Keys and values that a successor can read, changed in atomic commits.
 
     ``fd``: the memfd, which is empty for the first process. ``committed`` is called after each :meth:`commit` that had
-    changes.
+    changes. ``left``: the extension's entries from a predecessor, by file and version, until they are ended.
+    ``native_entries`` returns those of this process, as the journal has them.
     """
 
     def __init__(self, fd: int, committed: Callable[[], None] = lambda: None) -> None:
@@ -46,16 +49,29 @@ class Records:
         self.changes: Final[dict[bytes, bytes | None]] = {}  # for the next commit; None removes a row
         self._is_together = False
         self._committed = committed
-        os.ftruncate(fd, _MAP_BYTES + _WORD_BYTES + LOG_BYTES)
-        self._memory = mmap.mmap(fd, _WORD_BYTES + LOG_BYTES, offset=_MAP_BYTES)
-        self._length = memoryview(self._memory)[:_WORD_BYTES].cast("Q")  # its one item changes in one store
-        self._log = memoryview(self._memory)[_WORD_BYTES:]
+        self.journal = Journal(fd, _MAP_BYTES)
+        self.native_entries: Callable[[], bytes] = bytes
+        self._ended: list[InodeId] = []  # by the next commit
         self._logged: dict[bytes, bytes | None] = {}
-        at = 0
-        while at < self._length[0]:
-            start = at + _WORD_BYTES
-            at = start + int.from_bytes(self._log[at:start])
-            self._logged.update(_decode_changes(self._log[start:at]))
+        self.left = self._replay()
+
+    def _replay(self) -> dict[tuple[InodeId, int], FileEntry]:
+        with self._environment.begin() as txn:
+            files, ends = txn.get(_FILES, b""), [txn.get(_ENDED)]
+        left = {}
+        for entry in (*entries_in(files), *self.journal):
+            if isinstance(entry, FileEntry):
+                left[entry.ino, entry.version] = entry
+            else:
+                self._logged.update(changes := _decode_changes(entry))
+                ends.append(changes.get(_ENDED))
+        ended = {ino for inos in ends if inos for ino in _decode_inodes(inos)}
+        return {key: entry for key, entry in left.items() if entry.ino not in ended}
+
+    def end_files(self, inos: Iterable[InodeId]) -> None:
+        """With the next commit, the extension's entries of these files no longer count."""
+        self._ended += inos
+        self.changes[_ENDED] = _encode(self._ended)
 
     @contextmanager
     def together(self) -> Iterator[None]:
@@ -71,6 +87,9 @@ class Records:
             return
         self.write(self.changes)
         self.changes.clear()
+        if self._ended:
+            ended, self._ended = set(self._ended), []
+            self.left = {key: entry for key, entry in self.left.items() if entry.ino not in ended}
         self._committed()
 
     def write(self, changes: Mapping[bytes, bytes | None]) -> None:
@@ -78,23 +97,24 @@ class Records:
         if not changes:
             return
         data = _encode(changes)
-        size_bytes = _WORD_BYTES + len(data)
-        if self._length[0] + size_bytes > LOG_BYTES:
-            self._empty_log()
-        if size_bytes > LOG_BYTES:
-            self._apply(changes)
-            return
-        at = self._length[0]
-        self._log[at : at + _WORD_BYTES] = len(data).to_bytes(_WORD_BYTES)
-        self._log[at + _WORD_BYTES : at + size_bytes] = data
-        self._length[0] = at + size_bytes
+        if not self.journal.append(data):
+            self._checkpoint()
+            if not self.journal.append(data):
+                self._apply(changes)
+                return
         self._logged.update(changes)
 
-    def _empty_log(self) -> None:
-        if self._logged:
-            self._apply(self._logged)
-            self._length[0] = 0
-            self._logged.clear()
+    def make_room(self) -> None:
+        """Empty the journal, if the extension may find it full."""
+        if self.journal.is_half_full:
+            self._checkpoint()
+
+    def _checkpoint(self) -> None:
+        # failpoint: checkpoint_native_files
+        files = b"".join([*map(FileEntry.packed, self.left.values()), self.native_entries()])
+        self._apply(self._logged | {_FILES: files, _ENDED: None})
+        self.journal.clear()
+        self._logged.clear()
 
     def _apply(self, changes: Mapping[bytes, bytes | None]) -> None:
         with self._environment.begin(write=True) as txn:
@@ -106,7 +126,8 @@ class Records:
 
     def under(self, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
         """The committed rows whose keys begin so, without the prefix."""
-        self._empty_log()
+        if self._logged:
+            self._checkpoint()
         with self._environment.begin() as txn:
             cursor = txn.cursor()
             for key, value in cursor if cursor.set_range(prefix) else ():
@@ -116,9 +137,7 @@ class Records:
 
     def close(self) -> None:
         self._environment.close()
-        self._length.release()
-        self._log.release()
-        self._memory.close()
+        self.journal.close()
 
 
 class Table[K, V]:

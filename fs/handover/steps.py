@@ -40,28 +40,31 @@ def _closed_by(entry: Recorded) -> InodeId | None:
     return entry.ino if isinstance(entry, RecordedClose) else None
 
 
-class KeptQueue(StepRecords):
-    """Records the mount's queue of uncommitted changes for a successor."""
+class KeptSteps(StepRecords):
+    """Records the mount's queue of uncommitted changes for a successor, and takes a recorded one over.
+
+    ``unreleased``: the inodes that the leader may count as open although no program has them open. It keeps a removed
+    file until then.
+    """
 
     are_kept = True
-    _has_open_files = False  # whether new files are recorded before they have a place
 
-    def __init__(self, records: Records, buffered: BufferedRecords) -> None:
+    def __init__(self, records: Records, requests: Requests, handles: KeptHandles, buffered: BufferedRecords) -> None:
         self.buffered = buffered
         self._entries = Table[int, _Entry](records, "step", int, _Entry)
         self._closes = Table[int, InodeId](records, "close", int, InodeId)  # entries, too
         self._table_of: dict[int, Table[int, Any]] = {}  # for each recorded entry
         self._batch = Table[int, list[int]](records, "batch", int, list[int])  # by slot
-
-    @property
-    def has_entries(self) -> bool:
-        return bool(self._table_of)
+        self.unreleased = Table[InodeId, bool](records, "closed", InodeId, bool)
+        self._lost = Table[InodeId, bool](records, "lost", InodeId, bool)
+        self._requests = requests
+        self._handles = handles
 
     def put(self, number: int, entry: Recorded) -> None:
         if isinstance(entry, RecordedClose):
             self._closes.put(number, entry.ino)
             self._table_of[number] = self._closes
-        elif isinstance(entry, RecordedStep) or entry.is_promised or self._has_open_files:
+        else:
             self._entries.put(number, (entry, None) if isinstance(entry, RecordedStep) else (None, entry))
             self._table_of[number] = self._entries
 
@@ -76,23 +79,6 @@ class KeptQueue(StepRecords):
     def commit(self) -> None:
         self.buffered.before_commit()
         self._entries.commit()
-
-
-class KeptSteps(KeptQueue):
-    """Takes a recorded queue over, and also records what programs need of it to go on.
-
-    ``unreleased``: the inodes that the leader may count as open although no program has them open. It keeps a removed
-    file until then.
-    """
-
-    _has_open_files = True
-
-    def __init__(self, records: Records, requests: Requests, handles: KeptHandles, buffered: BufferedRecords) -> None:
-        super().__init__(records, buffered)
-        self.unreleased = Table[InodeId, bool](records, "closed", InodeId, bool)
-        self._lost = Table[InodeId, bool](records, "lost", InodeId, bool)
-        self._requests = requests
-        self._handles = handles
 
     @property
     def is_empty(self) -> bool:

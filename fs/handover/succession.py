@@ -50,7 +50,7 @@ from shoalfs.fs.meta.given_pages import GivenPages
 from shoalfs.fs.meta.new_inodes import with_attributes
 from shoalfs.fs.meta.open_handles import OPENED_NATIVELY, FileHandle
 from shoalfs.fs.meta.step_records import BufferedRecords, Inherited, Recorded, RecordedFile
-from shoalfs.fs.native.interface import BufferedCopies, Tables
+from shoalfs.fs.native.interface import Journaling, Tables
 from shoalfs.fs.vfs.file_locks import FileLocks
 from shoalfs.fs.vfs.open_files import RECORDED_EXTENTS_MAX
 from shoalfs.fs.vfs.parts import Handover, Parts
@@ -144,7 +144,7 @@ class Succession(Handover):
         self,
         inheritance: Inheritance,
         native: Tables,
-        copies: BufferedCopies | None = None,
+        copies: Journaling | None = None,
         recorder_bytes: int = RECORDER_BYTES_MIN,
         *,
         records_streams: bool = False,

@@ -245,6 +245,27 @@ class LeaseCache:
             self._put_name(directory, names, name, ino)
             self._make_room(directory)
 
+    def overtake(self, names: Iterable[Name]) -> None:
+        """This mount has changed these names without a request. Replies in progress are older than that."""
+        if self._asking:
+            names = [*names]
+            for asking in self._asking:
+                asking.names.update(names)
+
+    def own_names(self, directory: InodeId, added: Mapping[bytes, InodeId]) -> None:
+        """As :meth:`own_name`, for new names in a leased directory, of which the native extension has no copies."""
+        self.overtake((directory, name) for name in added)
+        self.directories.leases.pop(directory, None)
+        if (names := self._names.get(directory)) is None:
+            return
+        if self._complete.get(directory, True) or not names.keys().isdisjoint(added):
+            for name, ino in added.items():
+                self._put_name(directory, names, name, ino)
+        else:
+            names.update(added)
+            self._names_count += len(added)
+        self._make_room(directory)
+
     def own_removals(self, directory: InodeId, removed: Collection[bytes], files: Sequence[InodeId]) -> None:
         """As :meth:`own_name`, :meth:`drop` and :meth:`drop_write`: these files have lost their only names, which were
         cached."""

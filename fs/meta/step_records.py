@@ -64,8 +64,8 @@ class BufferedRecords:
     def revoked(self, node: int) -> None:
         """The extension has no files in this directory any more."""
 
-    def taking(self, inos: list[InodeId]) -> AbstractContextManager[None]:
-        """Encloses the takeover of these files. The extension creates no more until the next commit of the records."""
+    def taking(self, inos: Collection[InodeId]) -> AbstractContextManager[None]:
+        """Encloses the adoption of these files, or follows their commit. The next commit of the records ends them."""
         return nullcontext()
 
     def filled(self, buffered: Buffered, inode: m.Inode) -> None:

@@ -69,7 +69,7 @@ class Buffered(NamedTuple):
     is_closed: bool
     made_ns: int
     written_ns: int
-    data: bytes  # the one run that was written
+    data: bytes  # the one run that was written; only in its first version
     attributes: tuple[int | None, int | None, int | None, int, int, int]  # the first fields of NewAttributes
     directory_ns: int
     is_flushed: bool  # it has a place among the closed files, although its handle may not be released
@@ -82,6 +82,8 @@ class Buffered(NamedTuple):
     origin_node: int  # the directory from which it was moved; 0: none
     origin_ns: int
     allocated_bytes: int = 0  # the end of what fallocate has promised
+    place: int = 0  # its number in the queue, if it has one
+    version: int = 0  # how many changes of its name, times or mode have taken places of their own
     mapped: m.Credentials | None = None  # added by Python: see :meth:`Creates.create_only_for`
     claimed_ns: int | None = None  # likewise, if its name is claimed: the leader's time when it got the name
 
@@ -90,11 +92,29 @@ class Buffered(NamedTuple):
         """The time that it gives its directory; None if that is shared, so that the leader dates it."""
         return self.directory_ns if self.claimed_ns is None else None
 
-    def request(self, parent: InodeId, data: bytes = b"") -> m.Create:
+    def request(self, parent: InodeId, data: bytes = b"", mapped: m.Credentials | None = None) -> m.Create:
         """What the file has become. The kernel has allowed it, so the leader need not know the user's groups."""
         given = m.NewAttributes(*self.attributes, self.leased_ns, self.is_closed, self.claimed_ns)
-        who = self.mapped or m.Credentials(self.uid, self.gid, (), self.uid != 0)
+        who = mapped or self.mapped or m.Credentials(self.uid, self.gid, (), self.uid != 0)
         return m.Create(who, parent, self.name, self.mode, True, self.umask, self.ino, data, attributes=given)
+
+    def change_since(self, before: Buffered, old_parent: InodeId, parent: InodeId) -> m.Step:
+        """The step that makes this version of the file from the one before: a rename, or a change of times or mode."""
+        who = m.Credentials(self.uid, self.gid, (), self.uid != 0)
+        mode, _, _, atime_ns, mtime_ns, ctime_ns = self.attributes
+        if (old_parent, before.name) != (parent, self.name):
+            op, body = m.Op.RENAME, msgspec.msgpack.encode(m.Rename(who, old_parent, before.name, parent, self.name))
+        else:
+            new_mode = None if mode == before.attributes[0] else mode
+            new_atime_ns = None if atime_ns == before.attributes[3] else atime_ns
+            request = m.SetAttr(who, self.ino, new_mode, atime_ns=new_atime_ns, mtime_ns=mtime_ns)
+            op, body = m.Op.SETATTR, msgspec.msgpack.encode(request)
+        return m.Step(op, msgspec.Raw(body), self.ino, InodeId(0), ctime_ns)
+
+    def with_handle_of(self, later: Buffered) -> Buffered:
+        """This version of the file, open or closed as a later one is."""
+        fields = ("handle", "flags", "is_closed", "is_synced", "keeps_place", "was_read")
+        return self._replace(**{name: getattr(later, name) for name in fields})
 
     def dating_step(self, origin: InodeId) -> m.Step:
         """The step that gives the directory from which it was moved the times of that rename."""
@@ -290,10 +310,12 @@ class Threads(Expiring, Protocol):
 class Creates(Protocol):
     """The files that the extension creates itself (``creates.c``, ``buffered_handover.c``)."""
 
-    def on_buffered(self, take: Callable[[int, bool], None], /) -> None:
+    def on_buffered(self, take: Callable[[int, bool], None], /) -> memoryview:
         """Register take(node, over). It is called before Python gets a request that concerns files created here: one
         file, all files of a directory, or all files (0). It must call take_buffered(). over: the extension creates no
-        more files in that directory until it is granted again."""
+        more files in that directory until it is granted again.
+
+        Returns the last place in the queue that was taken, as a 64-bit number that Python raises, too."""
 
     def create_in(
         self, node: int, names: Sequence[bytes] | None, gid: int, permitted: int, acl: bytes, kind: int = 0, /
@@ -302,7 +324,8 @@ class Creates(Protocol):
         exist; None if it is shared, and only the names of :meth:`offer_claimed` are free. gid: the group that they
         inherit. permitted: the permission bits of the default access control list, which replace the umask. Either may
         be NOT_INHERITED. acl: the directory's own list, which the kernel requests before each create. kind: unless it
-        is 0, the extension renames its files between leased directories of the same kind. False if the table is full,
+        is 0, changes of its closed files may be steps, and the extension renames them between leased directories of
+        the same kind. False if the table is full,
         or the directory is granted already."""
 
     def offer_claimed(self, node: int, name: bytes, /) -> int:
@@ -329,8 +352,14 @@ class Creates(Protocol):
     def give_numbers(self, first: int, count: int, /) -> None:
         """Provide inode numbers for new files. They replace the unused ones."""
 
-    def limit_buffered(self, bytes_max: int, /) -> int:
-        """Accept no more bytes of new files while it has so many. Returns the most that it may have from now on."""
+    def limit_buffered(self, bytes_max: int, files_max: int, /) -> int:
+        """Accept no more bytes, or files, than this. Returns the most bytes that it may have from now on."""
+
+    def is_crowded(self) -> bool:
+        """Whether it is near these limits. It then passes on the lookups of missing names."""
+
+    def buffered_in(self, node: int, /) -> tuple[int, int]:
+        """How many of its files have their names in this leased directory, and the last time that they gave it."""
 
     def numbers_left(self) -> int:
         """How many inode numbers are unused."""
@@ -338,28 +367,37 @@ class Creates(Protocol):
     def wake_at_close(self, fd: int, /) -> bool:
         """Write to this eventfd (-1: none) when the next file is closed. False: it may have closed ones now."""
 
-    def take_buffered(self, node: int, /) -> list[tuple[Any, ...]]:
-        """Take over all closed files, in the order of their closes; then this open file, those of this directory, or
-        all (0). Each has the fields of :class:`Buffered`."""
+    def queue_closed(self, spared_ns: int, /) -> list[tuple[Any, ...]]:
+        """Return what has taken places since the last call, in their order, with the fields of :class:`Buffered`. It
+        stays here, and no longer changes. If ``spared_ns`` is not 0, the last file is left out until its release, and
+        for one more call, unless it is older."""
 
-    def take_closed(self, limit: int, before_ns: int, /) -> list[tuple[Any, ...]]:
-        """As take_buffered(), for at most `limit` closed files, and also for open ones that were created before that
-        time. If that is not 0, the last closed file is left until its release, and for one more call."""
+    def take_buffered(self, node: int, open_before_ns: int = 0, /) -> list[tuple[Any, ...]]:
+        """Take over this file, those of this directory, or all (0): the last version of each, as :class:`Buffered`.
+        With ``open_before_ns``, only those without a place that were created before that time."""
+
+    def end_committed(self, place: int, /) -> list[InodeId]:
+        """Drop and return the queued files that are not open, and have no later place than this."""
 
 
-class BufferedCopies(Protocol):
-    """The copies of buffered files for a successor (``kept_files.c``)."""
+class Journaling(Protocol):
+    """The extension's entries in the journal (``journal.c``)."""
 
-    def keep_buffered(
-        self, fd: int, start_bytes: int, first_handle: int, record: Callable[[], None], /
-    ) -> list[tuple[int, int, tuple[Any, ...]]]:
-        """From now on copy each file that is created here into the memfd, from that offset on. Returns the copies that
-        are there already: the number and the opcode of the last request that must not be applied twice, and the file
-        as :meth:`Creates.take_buffered` returns it. ``record`` is called when a request waits for
-        :meth:`buffered_recorded`."""
+    def use_journal(
+        self, memory: mmap, fd: int, start_bytes: int, first_handle: int, catch_up: Callable[[], None], /
+    ) -> None:
+        """From now on record each file that is created here, with its bytes in the memfd from that offset on.
+        ``catch_up`` is called when a request waits for :meth:`buffered_recorded`, or for room in the journal."""
+
+    def journal_entries(self) -> bytes:
+        """The last entry of each version of each file, until :meth:`buffered_recorded` has followed its end."""
+
+    def read_entry(self, state: bytes, /) -> tuple[int, int, tuple[Any, ...]]:
+        """Decode an entry of a predecessor: the number and the opcode of the last request that must not be applied
+        twice, and the fields of :class:`Buffered`. Raises ValueError."""
 
     def buffered_recorded(self) -> None:
-        """The files that were taken over, and the directories that were granted, are recorded for a successor."""
+        """The journal has the end of the files that were taken or dropped, and the directories that were granted."""
 
 
 class BurstCounts(Protocol):
@@ -429,7 +467,7 @@ class Gathering(Protocol):
         """
 
 
-class Shim(Tables, Active, BufferedCopies, BurstCounts, Reads, ReaderLinks, Gathering, Metering, GivenNames, Protocol):
+class Shim(Tables, Active, Journaling, BurstCounts, Reads, ReaderLinks, Gathering, Metering, GivenNames, Protocol):
     """The whole extension: its parts, and the functions of ``fuse_shim.c`` and ``entries.c``."""
 
     def install(

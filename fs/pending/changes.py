@@ -14,15 +14,16 @@ bottom up:
 
 Three modules are also needed by parts below them, which reach them through the last methods of the class:
 
-* `native_creates` has files whose calls have returned. The queue must take these over before it adds a later entry, a
-  late close must hold back further ones, and the extension must learn of new leases and of retired inode numbers.
+* `native_creates` has files whose calls have returned. The queue must append these before a later entry, and report
+  their commits. A late close must hold back further ones, and the extension must learn of new leases and of retired
+  inode numbers.
 * `closed_files` has the content of the entries that `queue_sender` waits for, and needs their outcomes.
 * `write_recalls` gives leases back when `queue_sender` finds that it is stuck.
 """
 
 import errno
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
@@ -49,7 +50,7 @@ from shoalfs.fs.pending.ownership.directory_leases import OnPage
 from shoalfs.fs.pending.ownership.ownership import Ownership
 from shoalfs.fs.pending.queue.change_queue import claimed_by
 from shoalfs.fs.pending.queue.commits import Commits
-from shoalfs.fs.pending.queue.file_record import FileRecord, Result
+from shoalfs.fs.pending.queue.file_record import FileRecord, NativeEntry, Result
 from shoalfs.fs.pending.queue.losses import Handle
 from shoalfs.fs.pending.queue.queue_sender import QueueSender, SenderCalls
 from shoalfs.fs.pending.write_recalls import WriteRecalls
@@ -111,7 +112,7 @@ class PendingChanges:
         self.tables = (queue.inodes, queue.files.keys(), queue.files.directories)  # see `fs/native/miss_interface.py`
         self.late = LateCloses(core, sender, released, self.hold_back_native_creates)
         self._closes = closes = ClosedFiles(core, sender, self.late)
-        self._commits = commits = Commits(core, sender, self._retire_numbers)
+        self._commits = commits = Commits(core, sender, self._retire_numbers, self._before_reading)
         self._own = own = Ownership(core, queue, commits, on_page, self._grant_natively, takes_ranges=takes_ranges)
         self.claims, self.credits, self.ranges = own.claims, own.credits, own.ranges
         self._files = files = FileChanges(core, sender, own, closes)
@@ -145,15 +146,16 @@ class PendingChanges:
         return ino in self._core.cache.writes and self._core.metadata.left_s() > 0
 
     def drain(self, ino: InodeId | None) -> None:
-        """Take over what the native extension has accepted: the gathered writes, the closed files, and the open files
-        in ``ino`` if that is a directory. The extension has to ask again before it gathers more."""
+        """Put what the native extension has accepted before the next change: the gathered writes, and its closed
+        files. It has to ask again before it gathers more. Its file ``ino`` is adopted; with None, all are."""
         self._take_gathered()
-        self._native.take_over(ino)
+        self._native.drain(ino)
 
     def has_changed(self, directory: InodeId) -> bool:
         """Whether the directory has changes that the leader does not know yet."""
         queue = self._queue
-        return directory in queue or directory in queue.files.directories or directory in queue.claimed
+        is_changed = directory in queue or directory in queue.files.directories or directory in queue.claimed
+        return is_changed or queue.files.natively(directory)[0] > 0
 
     @property
     def losses(self) -> int:
@@ -163,7 +165,9 @@ class PendingChanges:
     @property
     def counts(self) -> Counts:
         lost = self._sender.losses.changes + self._core.files.counters["files_lost"]
-        return Counts(len(self._queue.files), self._queue.steps, self._queue.steps_made, lost, len(self._queue.entries))
+        queue = self._queue
+        files = len(queue.files) + len(self._native.files.inodes)
+        return Counts(files, queue.steps, queue.steps_made, lost, len(queue.entries))
 
     def is_stuck(self) -> bool:
         """Whether the queue cannot be committed at present, so that calls should wait for the leader instead."""
@@ -501,6 +505,9 @@ class PendingChanges:
         return SenderCalls(
             take_closed=self._take_closed_natively,
             take_all=self.end_native_creates,
+            adopt=self._adopt,
+            end_applied=self._end_applied,
+            committed=self._committed_natively,
             hurry_closes=self._hurry_closes,
             begin_closes=self._begin_closes,
             close_answered=self._close_answered,
@@ -508,7 +515,19 @@ class PendingChanges:
         )
 
     def _take_closed_natively(self) -> None:
-        self._native.take_over(None)
+        self._native.queue_closed()
+
+    def _adopt(self, ino: InodeId) -> None:
+        self._native.adopt_file(ino)
+
+    def _before_reading(self, inos: Iterable[InodeId | None] | None) -> None:
+        self._native.before_reading(inos)
+
+    def _end_applied(self, entries: Sequence[NativeEntry]) -> None:
+        self._native.files.end_applied(entries)
+
+    def _committed_natively(self, entries: Sequence[NativeEntry]) -> None:
+        self._native.committed(entries)
 
     def _retire_numbers(self, first: int) -> None:
         self._native.retire_numbers(first)

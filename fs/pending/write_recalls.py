@@ -182,7 +182,7 @@ class WriteRecalls:
 
         Returns as :meth:`_write_back` does, and the file that the client is likely to open next.
         """
-        self._native.take_over(name[0])
+        self._native.adopt_in(name[0])
         made, ino = self._queue.files.made_in(name[0]), self._claims.name(*name)
         self._claims.asked_for(name)
         try:
@@ -217,6 +217,7 @@ class WriteRecalls:
         return self._waits + self._files.progress() + self._sender.batches
 
     def _end_leases(self, ino: InodeId) -> None:
+        self._native.adopt_file(ino)
         if ino in self._cache.writes:
             self._owed.add(ino)
         self._cache.drop_write(ino)
@@ -299,7 +300,7 @@ class WriteRecalls:
 
     async def _look(self, ino: InodeId, name: bytes | None) -> _Result:
         """Another client reads the directory. Without the directory in the reply, a recall follows."""
-        self._native.take_over(ino)
+        self._native.adopt_in(ino)
         directory = self._view.under_lease(ino)
         if directory is None or not self._directories.is_busy(ino):
             return m.WrittenBack(done=False), []

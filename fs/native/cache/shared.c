@@ -139,7 +139,7 @@ static PyObject *offer_shared(PyObject *module, PyObject *args)
     given.is_bare = is_bare;
     memcpy(&given.attr, attributes, sizeof given.attr);
     grant = granted_find(&session->creates.grants, node);
-    given.attr.size += grant ? grant->buffered : 0; /* Python does not know of these files */
+    given.attr.size += grant && grant->is_shared ? grant->buffered : 0; /* Python does not know of these files */
     directory = malloc(sizeof given);
     if (!directory)
         Py_RETURN_NONE;

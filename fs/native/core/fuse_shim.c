@@ -118,7 +118,7 @@ static bool offer(const struct fuse_in_header *header, const void *body, size_t 
 /* Answers the request, or offers it to Python, which first takes over what it concerns. False: it is for libfuse. */
 static bool dispatch(struct session *session, struct request *request, const void *message)
 {
-    kept_catch_up(&session->creates.kept, request);
+    journal_catch_up(&session->creates.journal, request);
     if (session->device.fd >= 0 && !serve_has_declined(session, message) &&
         (answer_concurrently(session, request) || answer_for_new_files(session, request, false)))
         return true;
@@ -361,7 +361,7 @@ PyMODINIT_FUNC PyInit__fuse_shim(void)
         loaded_methods,
         loaded_replies_methods,
         buffered_handover_methods,
-        kept_files_methods,
+        journal_methods,
         creates_methods,
         bursts_methods,
         names_methods,

@@ -13,17 +13,18 @@
 
 struct session;
 
-/* Which locally created files Python must take over before it handles a request (concerned.h). */
+/* Which locally created files Python must adopt before it handles a request (concerned.h). */
 enum concern {
     EVERY_FILE, /* first, so that it applies to operations that are not in the table */
     NO_FILE,
     ITS_FILE, /* the node of the request; all below include that */
     ITS_NAME, /* the file that the name leads to */
     ITS_NEW_NAME, /* the same, and the name may exist afterwards */
+    ITS_ATTRIBUTES, /* all files in the node, unless Python can add them to its attributes (buffered_in()) */
     ITS_DIRECTORY, /* all files in the node */
     ITS_RIGHTS, /* the same, and it may change who may create files there */
-    A_LINK, /* every file, and the name may exist afterwards */
-    A_RENAME, /* the same, of the second name */
+    A_LINK, /* as ITS_NEW_NAME, and the file that is linked */
+    A_RENAME, /* the files of both names, and the second may exist afterwards */
 };
 
 /* What becomes of gathered writes before Python handles a request (gathering.h). */

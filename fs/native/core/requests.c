@@ -62,7 +62,7 @@ static const struct request_kind kinds[] = {
                      LOOKS},
     [FUSE_FORGET] = {.for_new_files = ignore_forget, .concerns = NO_FILE},
     [FUSE_GETATTR] =
-        {.cached = answer_getattr, .for_new_files = describe_buffered, .concerns = ITS_DIRECTORY, WAITED_FOR, APART},
+        {.cached = answer_getattr, .for_new_files = describe_buffered, .concerns = ITS_ATTRIBUTES, WAITED_FOR, APART},
     [FUSE_SETATTR] = {.for_new_files = set_buffered, .concerns = ITS_RIGHTS, CHANGES, WAITED_FOR},
     [FUSE_READLINK] = {.concerns = ITS_FILE, WAITED_FOR},
     [FUSE_SYMLINK] = {.concerns = ITS_NEW_NAME, CHANGES, WAITED_FOR},
@@ -107,7 +107,7 @@ static const struct request_kind kinds[] = {
     [FUSE_LSEEK] = {.concerns = ITS_FILE},
     [FUSE_COPY_FILE_RANGE] = {.concerns = EVERY_FILE, CHANGES},
     [TMPFILE] = {.concerns = ITS_FILE, CHANGES},
-    [STATX] = {.concerns = ITS_DIRECTORY, WAITED_FOR},
+    [STATX] = {.concerns = ITS_ATTRIBUTES, WAITED_FOR},
     [COPY_FILE_RANGE_64] = {.concerns = EVERY_FILE, CHANGES},
 };
 

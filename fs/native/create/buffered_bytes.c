@@ -7,6 +7,7 @@
 
 #include "core/reply.h"
 #include "core/session.h"
+#include "create/changes.h"
 
 /* Declines a handle with O_APPEND: its writes bypass the page cache, so the pages of a mapping would get old. */
 bool read_buffered(struct session *session, struct request *request)
@@ -68,11 +69,12 @@ bool write_buffered(struct session *session, struct request *request)
     struct buffered_file *file = buffered_files_find(&creates->files, request->header.nodeid), changed;
     struct fuse_write_in asked;
     const char *data = request->body + sizeof asked;
-    bool kept_place = file && file->keeps_place;
+    enum new_place place;
 
     if (!file || !request_argument(request, &asked, sizeof asked) || asked.size != request->size - sizeof asked)
         return false;
-    if (!may_write(file, &asked) || !buffered_files_reserve(&creates->files, file, asked.offset + asked.size))
+    if (!may_write(file, &asked) || !journal_has_room(&creates->journal) ||
+        !buffered_files_reserve(&creates->files, file, asked.offset + asked.size))
         return false;
     if (asked.offset > file->size)
         memset(file->data + file->size, 0, asked.offset - file->size);
@@ -83,15 +85,15 @@ bool write_buffered(struct session *session, struct request *request)
         changed.unique = request->header.unique;
         changed.opcode = FUSE_WRITE;
     }
-    changed.keeps_place |= asked.write_flags & FUSE_WRITE_CACHE; /* this may be a munmap(2), which counts as a close */
-    if (!keep_bytes(&creates->kept, file, asked.offset, data, asked.size) ||
-        !keep_changed(&creates->kept, file, &changed))
-        return false;
+    if (asked.write_flags & FUSE_WRITE_CACHE) { /* this may be a munmap(2), which counts as a close */
+        place = file->keeps_place ? CLOSED_PLACE : LAST_PLACE;
+        changed.keeps_place = true;
+    } else {
+        place = file->keeps_place ? SAME_PLACE : NO_PLACE;
+    }
     memcpy(file->data + asked.offset, data, asked.size);
-    if (!kept_place)
-        buffered_files_reopen(&creates->files, file);
-    if (asked.write_flags & FUSE_WRITE_CACHE)
-        buffered_files_flush(&session->creates.files, file);
+    if (!change_file(creates, file, &changed, place))
+        return false;
     request->reply.write.size = asked.size;
     return reply_with(request, &request->reply.write, sizeof request->reply.write);
 }
@@ -108,11 +110,7 @@ static bool reshape(struct session *session, struct buffered_file *file, uint64_
     changed.was_flushed = false;
     changed.allocated = (uint32_t)allocated;
     buffered_file_resize(&changed, size);
-    if (!keep_changed(&session->creates.kept, file, &changed))
-        return false;
-    if (!file->keeps_place)
-        buffered_files_reopen(&session->creates.files, file);
-    return true;
+    return change_file(&session->creates, file, &changed, file->keeps_place ? SAME_PLACE : NO_PLACE);
 }
 
 bool resize_buffered(struct session *session, struct buffered_file *file, uint64_t handle, uint64_t size)

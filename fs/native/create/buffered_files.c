@@ -3,87 +3,79 @@
 #include <fcntl.h>
 #include <stdlib.h>
 #include <string.h>
-#include <sys/eventfd.h>
 #include <sys/param.h>
 #include <sys/stat.h>
 #include <time.h>
 
 bool buffered_files_has_room(const struct buffered_files *files, uint64_t node)
 {
-    return !files->slots[BUFFERED_SLOT(node)] && files->bytes < files->limit_bytes;
+    return !files->slots[node % BUFFERED_SLOTS] && files->bytes < files->limit_bytes &&
+           files->count < files->limit_count;
 }
 
 bool buffered_files_are_crowded(const struct buffered_files *files)
 {
-    return files->bytes >= files->limit_bytes / 4 * 3;
+    return files->bytes >= files->limit_bytes / 4 * 3 || files->count >= files->limit_count / 4 * 3;
 }
 
 struct buffered_file *buffered_files_add(struct buffered_files *files, uint64_t node, const char *name, size_t length)
 {
     struct buffered_file *file = calloc(1, sizeof *file);
 
-    if (!file)
+    if (!file || !blocks_take(&files->blocks, &file->block)) {
+        free(file);
         return NULL;
+    }
+    file->data = blocks_at(&files->blocks, file->block);
     file->node = node;
     file->length = length;
     memcpy(file->name, name, length);
-    files->slots[BUFFERED_SLOT(node)] = file;
+    files->slots[node % BUFFERED_SLOTS] = file;
     files->count++;
-    TAILQ_INSERT_TAIL(&files->open, file, link);
+    file->list = OPEN_FILES;
+    TAILQ_INSERT_TAIL(&files->lists[OPEN_FILES], file, link);
     return file;
 }
 
 struct buffered_file *buffered_files_find(const struct buffered_files *files, uint64_t node)
 {
-    struct buffered_file *file = files->count ? files->slots[BUFFERED_SLOT(node)] : NULL;
+    struct buffered_file *file = files->count ? files->slots[node % BUFFERED_SLOTS] : NULL;
 
     return file && file->node == node ? file : NULL;
 }
 
 bool buffered_files_reserve(struct buffered_files *files, struct buffered_file *file, size_t size)
 {
-    size_t room = MIN(MAX(size, 2 * file->room), BUFFERED_BYTES_MAX); /* most files get a single write */
-    char *grown;
-
     if (size <= file->room)
         return true;
-    if (size > room || files->bytes + room > files->limit_bytes + file->room || !(grown = realloc(file->data, room)))
+    if (size > BUFFERED_BYTES_MAX || files->bytes + size > files->limit_bytes + file->room)
         return false;
-    file->data = grown;
-    files->bytes += room - file->room;
-    file->room = room;
+    blocks_use(&files->blocks, file->block, size);
+    files->bytes += size - file->room;
+    file->room = size;
     return true;
 }
 
-void buffered_files_reopen(struct buffered_files *files, struct buffered_file *file)
+void buffered_files_move(struct buffered_files *files, struct buffered_file *file, enum buffered_lists list)
 {
-    if (!file->flushed)
-        return;
-    file->flushed = false;
-    TAILQ_REMOVE(&files->closed, file, link);
-    TAILQ_INSERT_TAIL(&files->open, file, link);
+    TAILQ_REMOVE(&files->lists[file->list], file, link);
+    TAILQ_INSERT_TAIL(&files->lists[list], file, link);
+    file->list = list;
 }
 
-void buffered_files_flush(struct buffered_files *files, struct buffered_file *file)
+static bool is_fixed(const struct buffered_file *file)
 {
-    if (files->wake >= 0 && !eventfd_write(files->wake, 1))
-        files->wake = -1;
-    file->flushed_empty = !file->size;
-    if (file->flushed)
-        return;
-    file->flushed = true;
-    TAILQ_REMOVE(&files->open, file, link);
-    TAILQ_INSERT_TAIL(&files->closed, file, link);
+    return file->list == QUEUED_FILES || file->version;
 }
 
 bool buffered_files_is_passed(const struct buffered_file *file)
 {
-    return file->flushed && TAILQ_NEXT(file, link);
+    return file->flushed && (is_fixed(file) || TAILQ_NEXT(file, link));
 }
 
 bool buffered_file_may_write(const struct buffered_file *file)
 {
-    return !file->closed && (file->flags & O_ACCMODE) != O_RDONLY &&
+    return !file->closed && (file->flags & O_ACCMODE) != O_RDONLY && !is_fixed(file) &&
            !(file->keeps_place && buffered_files_is_passed(file));
 }
 
@@ -106,14 +98,25 @@ void buffered_file_resize(struct buffered_file *file, size_t size)
     buffered_file_touch(file);
 }
 
-void buffered_files_remove(struct buffered_files *files, struct buffered_file *file)
+void buffered_files_end(struct buffered_files *files, struct buffered_file *file)
 {
-    TAILQ_REMOVE(file->flushed ? &files->closed : &files->open, file, link);
-    files->slots[BUFFERED_SLOT(file->node)] = NULL;
+    files->slots[file->node % BUFFERED_SLOTS] = NULL;
     files->count--;
+    files->earlier -= file->version;
     files->bytes -= file->room;
-    free(file->data);
-    free(file);
+    for (; file; file = file->earlier)
+        buffered_files_move(files, file, ENDED_FILES);
+}
+
+void buffered_files_free_ended(struct buffered_files *files)
+{
+    for (struct buffered_file *file = TAILQ_FIRST(&files->lists[ENDED_FILES]), *next; file; file = next) {
+        next = TAILQ_NEXT(file, link);
+        if (!file->is_earlier)
+            blocks_give(&files->blocks, file->block);
+        free(file);
+    }
+    TAILQ_INIT(&files->lists[ENDED_FILES]);
 }
 
 /* --- attributes --------------------------------------------------------------------------------------------------- */

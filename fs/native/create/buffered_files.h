@@ -1,8 +1,12 @@
-/* The files created here that Python has not taken over yet (creates.h). Each is in the list of open or of closed
- * files, and is found by its inode number. */
+/* The files created here that are neither committed nor adopted by Python (creates.h). Each is in one list, and is
+ * found by its inode number.
+ *
+ * A closed file has a **place** in the mount's queue. If its name, times or mode change when other calls have followed,
+ * that is a new **version** with a place of its own; a copy of its struct stays in the old place. */
 #pragma once
 
 #include "core/lease_clock.h"
+#include "create/blocks.h"
 
 #include <limits.h>
 #include <linux/fuse.h>
@@ -11,10 +15,15 @@
 #include <stdint.h>
 #include <sys/queue.h>
 
-#define BUFFERED_FILES_MAX 256 /* a power of two */
-#define BUFFERED_BYTES_MAX (1024 * 1024) /* the limit for one file; Python takes over a longer one */
-#define BUFFERED_BYTES_ALL_MAX (16 * 1024 * 1024)
-#define BUFFERED_SLOT(node) ((node) & (BUFFERED_FILES_MAX - 1))
+#define BUFFERED_SLOTS (4 * BUFFERED_FILES_MAX) /* the numbers have gaps */
+
+enum buffered_lists {
+    QUEUED_FILES, /* Python's queue has these places, so their bytes never change */
+    CLOSED_FILES, /* the places behind those */
+    OPEN_FILES, /* in the order of their creates */
+    ENDED_FILES, /* committed or adopted. Their blocks and entries stay until the journal says so */
+    BUFFERED_LISTS
+};
 
 struct buffered_name;
 
@@ -22,18 +31,20 @@ struct buffered_name;
  * most one handle. */
 struct buffered_file {
     TAILQ_ENTRY(buffered_file) link;
-    char *data;
+    enum buffered_lists list;
+    struct buffered_file *earlier; /* its version before this one; NULL: none */
+    bool is_earlier; /* the file has a later version */
+    char *data; /* its block */
     size_t room;
     struct buffered_name *entry; /* among the names of its directory; NULL: that is not granted any more */
     bool is_mapped; /* ids were mapped in its directory */
     uint32_t first_uid;
-    size_t kept_slot; /* the slot of its copy (kept_files.h) */
-    bool flushed; /* it is among the closed files: a close has returned since its last write, or it keeps its place */
+    bool flushed; /* it has a place: a close has returned since its last write, or it keeps its place */
     bool flushed_empty; /* it had no bytes at that close */
     bool was_read; /* through its handle */
     bool was_spared; /* it was left here once, as the last of the closed files */
     bool synced; /* it is being handed over for an fsync */
-    /* The rest is copied for a successor (kept_files.h). */
+    /* The rest is its entry in the journal (journal.h). */
     uint64_t parent, node, handle;
     uint64_t unique; /* the kernel's number of the last request that must not be applied twice */
     uint32_t mode, umask, flags, uid, gid; /* the values in the request */
@@ -46,7 +57,7 @@ struct buffered_file {
     int64_t set_atime_ns, set_mtime_ns;
     int64_t changed_ns; /* when one was set last; 0: never */
     bool was_flushed; /* as ``flushed``, for a successor; it is set before the reply to the close */
-    uint32_t allocated; /* the end of what fallocate has promised; here, so that copies keep their layout */
+    uint32_t allocated; /* the end of what fallocate has promised */
     size_t size; /* the length of ``data`` */
     size_t length;
     char name[NAME_MAX]; /* not NUL-terminated */
@@ -55,20 +66,25 @@ struct buffered_file {
     uint32_t hole_before, hole_after;
     uint64_t origin; /* the directory from which it was moved; 0: none */
     int64_t origin_ns; /* the mtime and ctime that this gave that directory */
+    uint32_t block, version;
+    uint64_t place; /* if it is ``flushed`` */
 };
 
 TAILQ_HEAD(buffered_list, buffered_file);
 
 struct buffered_files {
-    struct buffered_list open, closed; /* in the order of their creates, or of their closes */
-    struct buffered_file *slots[BUFFERED_FILES_MAX]; /* by the lowest bits of the number */
-    size_t count;
-    size_t bytes, bytes_max;
-    size_t limit_bytes; /* what the mount's reservation covers (fs/data/reservation.py); at most bytes_max */
+    struct buffered_list lists[BUFFERED_LISTS];
+    struct buffered_file *slots[BUFFERED_SLOTS]; /* by the number */
+    struct blocks blocks;
+    uint64_t last_place; /* Python takes the places of its own entries from this, too */
+    size_t count, earlier; /* the files, and their earlier versions; without the ended ones */
+    size_t bytes;
+    size_t limit_count;
+    size_t limit_bytes; /* what the mount's reservation covers (fs/data/reservation.py) */
     int wake; /* an eventfd for the next close; -1: none */
 };
 
-/* Whether the slot for this inode number is free. It is for consecutive numbers, up to BUFFERED_FILES_MAX of them. */
+/* Whether the limits allow another file, and the slot for this inode number is free. */
 bool buffered_files_has_room(const struct buffered_files *files, uint64_t node);
 
 /* Whether there is little room left. Then Python gets the LOOKUP before a CREATE, and makes room. */
@@ -83,13 +99,10 @@ struct buffered_file *buffered_files_find(const struct buffered_files *files, ui
 /* Makes room for a file of this size. False: a limit is reached, or there is no memory. */
 bool buffered_files_reserve(struct buffered_files *files, struct buffered_file *file, size_t size);
 
-/* The file counts as open again: only a duplicate of its descriptor was closed, as shells do before they write. */
-void buffered_files_reopen(struct buffered_files *files, struct buffered_file *file);
+/* To the end of that list. */
+void buffered_files_move(struct buffered_files *files, struct buffered_file *file, enum buffered_lists list);
 
-/* A close returns. The file takes its place behind those that were closed before, until its next write. */
-void buffered_files_flush(struct buffered_files *files, struct buffered_file *file);
-
-/* Whether a change of it would pass another file's close. */
+/* Whether a change of it in its place would pass another call, or come too late for its commit. */
 bool buffered_files_is_passed(const struct buffered_file *file);
 
 /* Whether its bytes or its size may change here. */
@@ -106,8 +119,9 @@ static inline size_t buffered_file_run_bytes(const struct buffered_file *file)
     return file->size - file->hole_before - file->hole_after;
 }
 
-/* Removes the file, and frees it. */
-void buffered_files_remove(struct buffered_files *files, struct buffered_file *file);
+/* Makes it one of the ENDED_FILES, with all its versions. */
+void buffered_files_end(struct buffered_files *files, struct buffered_file *file);
+void buffered_files_free_ended(struct buffered_files *files);
 
 /* The attributes that programs see. */
 void buffered_file_describe(const struct buffered_file *file, struct fuse_attr *attr);

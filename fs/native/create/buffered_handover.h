@@ -1,5 +1,5 @@
-/* Gives the files that were created locally to Python (creates.h): those that it asks for, and those that a request
- * concerns.
+/* Gives the files that were created locally to Python (creates.h): the places of the closed ones for its queue, and the
+ * files that it adopts.
  */
 #pragma once
 
@@ -8,7 +8,7 @@
 #include "core/request.h"
 #include "create/buffered_files.h"
 
-/* Call before a request goes to Python: Python takes over every file here that the request concerns. The caller holds
+/* Call before a request goes to Python: Python adopts every file here that the request concerns. The caller holds
  * the interpreter's lock. */
 void hand_over_concerned(struct session *session, const struct request *request);
 

@@ -3,10 +3,12 @@
 #include "create/buffered_names.h"
 
 #include <stdio.h>
+#include <sys/param.h>
 
 #include "cache/shared.h"
 #include "core/reply.h"
 #include "core/session.h"
+#include "create/changes.h"
 #include "create/granted.h"
 
 /* As granted_parse(), but refuses SNAPSHOTS_NAME, which exists although no listing has it. */
@@ -54,13 +56,14 @@ void show_in_directory(struct session *session, struct grant *grant, struct buff
 
     if (absent && !absent->is_loaded)
         name_remove(&session->records, absent);
+    grant->buffered += more;
     if (grant->is_shared) {
         grant->made++;
-        grant->buffered += more;
         file->directory_ns = shared_count_entry(session, file->parent, more, file->directory_ns);
     } else {
         file->directory_ns =
             (int64_t)inode_count_entry(&session->records, file->parent, more, (uint64_t)file->directory_ns);
+        grant->changed_ns = MAX(grant->changed_ns, file->directory_ns);
     }
     notify_attributes(&session->device, file->parent);
 }
@@ -75,12 +78,15 @@ static bool rename_to(struct session *session, const struct request *request, st
                       struct grant *to, struct buffered_name *name)
 {
     struct grant *from = granted_find(&session->creates.grants, file->parent);
+    bool is_passed = buffered_files_is_passed(file);
     struct buffered_file changed = *file;
 
     changed.parent = to->node;
     changed.length = name->length;
     memcpy(changed.name, name->bytes, name->length);
     changed.directory_ns = present_ns();
+    if (is_passed) /* the leader gives the file the time of this step */
+        changed.changed_ns = changed.directory_ns = MAX(changed.directory_ns, buffered_file_ctime_ns(file) + 1);
     changed.unique = request->header.unique;
     changed.opcode = FUSE_RENAME;
     changed.keeps_place |= !file->closed || from != to; /* a rename is promised like a close, and no write undoes it */
@@ -88,17 +94,20 @@ static bool rename_to(struct session *session, const struct request *request, st
         changed.origin = from->node;
         changed.origin_ns = changed.directory_ns;
     }
-    if (!keep_changed(&session->creates.kept, file, &changed))
+    if (!change_file(&session->creates, file, &changed, is_passed ? NEXT_VERSION : CLOSED_PLACE))
         return false;
     granted_forget(from, file->entry);
     name->file = file;
     file->entry = name;
     if (from != to) {
         file->origin_ns = (int64_t)inode_count_entry(&session->records, from->node, -1, (uint64_t)file->origin_ns);
+        from->buffered--;
+        from->changed_ns = MAX(from->changed_ns, file->origin_ns);
         notify_attributes(&session->device, from->node);
     }
-    buffered_files_flush(&session->creates.files, file);
     show_in_directory(session, to, file, from != to);
+    if (is_passed)
+        file->changed_ns = file->directory_ns;
     return true;
 }
 
@@ -117,9 +126,11 @@ bool rename_buffered(struct session *session, struct request *request)
     name = parse_name(bytes, (size_t)(end - bytes), &length) ? granted_name(from, bytes, length) : NULL;
     file = name ? name->file : NULL;
     to = granted_now(session, request, asked.newdir);
-    if (!file || !to || request->header.uid != file->uid || buffered_files_is_passed(file) || !may_move(file, from, to))
+    if (!file || !to || request->header.uid != file->uid || !may_move(file, from, to))
         return false;
-    if (session->creates.kept.is_on && session->creates.kept.is_behind)
+    if (buffered_files_is_passed(file) && !may_add_version(&session->creates, file))
+        return false;
+    if (session->creates.journal.is_behind || !journal_has_room(&session->creates.journal))
         return false;
     if (!is_in_burst(&session->creates.bursts, request->header.pid, request->now_s))
         return false;

@@ -5,12 +5,14 @@
 #include <errno.h>
 #include <fcntl.h>
 #include <string.h>
+#include <sys/param.h>
 #include <sys/stat.h>
 
 #include "core/askers.h"
 #include "core/session.h"
 #include "create/granted.h"
 #include "create/buffered_bytes.h"
+#include "create/changes.h"
 
 #define TIME_S_MIN (-(1LL << 31)) /* before 1901 or after 2262 Python finds the nearest time that can be stored */
 #define TIME_S_MAX (INT64_MAX / NS)
@@ -62,7 +64,7 @@ static bool may_set(const struct fuse_in_header *header, const struct buffered_f
 
 static void set_attributes(struct buffered_file *file, const struct fuse_setattr_in *asked)
 {
-    file->changed_ns = present_ns();
+    file->changed_ns = MAX(present_ns(), buffered_file_ctime_ns(file) + 1);
     if (asked->valid & FATTR_MODE)
         file->set_mode = asked->mode & 07777;
     if (asked->valid & FATTR_UID)
@@ -88,14 +90,17 @@ static bool is_ftruncate(const struct fuse_setattr_in *asked)
 bool set_buffered(struct session *session, struct request *request)
 {
     struct buffered_file *file = buffered_files_find(&session->creates.files, request->header.nodeid), changed;
+    bool is_passed = file && buffered_files_is_passed(file);
     struct fuse_setattr_in asked;
 
     if (!file || !request_argument(request, &asked, sizeof asked) || request->left_s <= 0)
         return false;
     if (is_ftruncate(&asked))
         return resize_buffered(session, file, asked.fh, asked.size) && describe_buffered(session, request);
-    if (buffered_files_is_passed(file) || !may_set(&request->header, file, &asked))
+    if (!may_set(&request->header, file, &asked))
         return false;
+    if (is_passed && (asked.valid & (FATTR_UID | FATTR_GID) || !may_add_version(&session->creates, file)))
+        return false; /* a step that changes the owner needs a credit */
     if (file->flushed && !is_in_burst(&session->creates.bursts, request->header.pid, request->now_s))
         return false;
     changed = *file;
@@ -104,7 +109,8 @@ bool set_buffered(struct session *session, struct request *request)
         !granted_may_own(session, changed.set & FATTR_UID ? changed.set_uid : changed.first_uid,
                          changed.set & FATTR_GID ? changed.set_gid : changed.first_gid))
         return false;
-    return keep_changed(&session->creates.kept, file, &changed) && describe_buffered(session, request);
+    return change_file(&session->creates, file, &changed, is_passed ? NEXT_VERSION : SAME_PLACE) &&
+           describe_buffered(session, request);
 }
 
 /* A buffered file has none of the attributes that the kernel requests before a write or a permission check. */
@@ -169,7 +175,7 @@ bool open_buffered(struct session *session, struct request *request)
     changed.unique = request->header.unique;
     changed.opcode = FUSE_OPEN;
     request->reply.open = describe_handle(&changed);
-    return keep_changed(&session->creates.kept, file, &changed) &&
+    return change_file(&session->creates, file, &changed, SAME_PLACE) &&
            reply_with(request, &request->reply.open, sizeof request->reply.open);
 }
 
@@ -192,8 +198,5 @@ bool close_buffered(struct session *session, struct request *request)
             return false;
         count_in_burst(&session->creates.bursts, request->header.pid, request->now_s);
     }
-    if (!keep_changed(&session->creates.kept, file, &changed))
-        return false;
-    buffered_files_flush(&session->creates.files, file);
-    return reply_with(request, NULL, 0);
+    return change_file(&session->creates, file, &changed, CLOSED_PLACE) && reply_with(request, NULL, 0);
 }

@@ -5,7 +5,7 @@
 
 #define ALL_FILES 0 /* no node has this number */
 
-/* Returns true if Python has to take over files before it carries out this request. *node is then a file, a directory
- * whose files are all concerned, or ALL_FILES. If the request may create a name in a granted directory, the name is
- * added to it. */
-bool concerned(struct session *session, const struct request *request, uint64_t *node);
+/* Returns how many ``nodes`` Python has to adopt before it carries out this request. Each is a file, a directory whose
+ * files are all concerned, or ALL_FILES. If the request may create a name in a granted directory, the name is added to
+ * it. */
+size_t concerned(struct session *session, const struct request *request, uint64_t nodes[2]);

@@ -98,7 +98,7 @@ static struct buffered_file *add_file(struct session *session, struct grant *gra
     struct buffered_file *file;
     struct buffered_name *name;
 
-    if (creates->kept.is_on && (creates->kept.is_behind || header->unique & UNIQUE_RESENT))
+    if (creates->journal.is_behind || !journal_has_room(&creates->journal) || header->unique & UNIQUE_RESENT)
         return NULL;
     if (!is_plain(asked) || !serve_is_able(&session->serving) || !buffered_files_has_room(&creates->files, node))
         return NULL;
@@ -108,10 +108,7 @@ static struct buffered_file *add_file(struct session *session, struct grant *gra
         return NULL;
     begin_file(file, header, asked, grant);
     give_handle(session, file, asked->flags);
-    if (!keep_new_file(&creates->kept, file)) {
-        buffered_files_remove(&creates->files, file);
-        return NULL;
-    }
+    journal_append(&creates->journal, file);
     name->file = file;
     file->entry = name;
     return file;
@@ -144,10 +141,11 @@ bool create_here(struct session *session, struct request *request)
 void creates_init(struct creates *creates)
 {
     creates->grants = (struct node_table){.entry_size = sizeof(struct grant), .count_max = GRANTS_MAX};
-    creates->files.limit_bytes = creates->files.bytes_max = BUFFERED_BYTES_ALL_MAX;
+    creates->files.limit_bytes = BUFFERED_BYTES_ALL_MAX;
+    creates->files.limit_count = BUFFERED_FILES_MAX;
     creates->files.wake = -1;
-    TAILQ_INIT(&creates->files.open);
-    TAILQ_INIT(&creates->files.closed);
+    for (int list = 0; list < BUFFERED_LISTS; list++)
+        TAILQ_INIT(&creates->files.lists[list]);
 }
 
 void creates_end(struct session *session)
@@ -158,10 +156,9 @@ void creates_end(struct session *session)
         granted_end(session, node_table_next(&creates->grants, NULL));
     node_table_clear(&creates->grants);
     creates->end = creates->next;
-    creates->kept.is_on = false;
+    journal_end(&creates->journal);
     creates->limits_owners = false;
     Py_CLEAR(creates->taker);
-    Py_CLEAR(creates->kept.recorder);
 }
 
 /* --- functions for Python ----------------------------------------------------------------------------------------- */
@@ -198,7 +195,7 @@ static PyObject *create_in(PyObject *module, PyObject *args)
     grant = session->creates.taker ? granted_add(session, node) : NULL;
     if (!grant)
         Py_RETURN_FALSE;
-    session->creates.kept.is_behind = true;
+    session->creates.journal.is_behind = session->creates.journal.memory.buf;
     grant->is_shared = names == Py_None;
     grant->kind = grant->is_shared ? 0 : kind; /* a rename would leave the kernel with a name that it must not cache */
     grant->gid = gid;
@@ -262,7 +259,7 @@ static PyObject *create_only_for(PyObject *module, PyObject *args)
     grant = granted_find(&creates->grants, node);
     if (!grant)
         Py_RETURN_NONE;
-    creates->kept.is_behind |= uid >= 0;
+    creates->journal.is_behind |= uid >= 0 && creates->journal.memory.buf;
     grant->is_mapped = true;
     grant->caller_uid = uid;
     grant->caller_gid = gid;
@@ -315,6 +312,8 @@ static PyObject *create_no_more(PyObject *module, PyObject *args)
     grant = granted_find(&session->creates.grants, node);
     if (grant)
         granted_end(session, grant);
+    if (!session->creates.grants.count)
+        blocks_trim(&session->creates.files.blocks);
     Py_RETURN_NONE;
 }
 
@@ -350,30 +349,11 @@ static PyObject *give_numbers(PyObject *module, PyObject *args)
     Py_RETURN_NONE;
 }
 
-static PyObject *limit_buffered(PyObject *module, PyObject *args)
-{
-    struct buffered_files *files = &session_of(module)->creates.files;
-    unsigned long long bytes_max;
-
-    if (!PyArg_ParseTuple(args, "K", &bytes_max))
-        return NULL;
-    files->limit_bytes = Py_MIN(bytes_max, files->bytes_max);
-    return PyLong_FromSize_t(Py_MAX(files->limit_bytes, files->bytes));
-}
-
 static PyObject *numbers_left(PyObject *module, PyObject *Py_UNUSED(args))
 {
     struct creates *creates = &session_of(module)->creates;
 
     return PyLong_FromUnsignedLongLong(creates->end - creates->next);
-}
-
-static PyObject *wake_at_close(PyObject *module, PyObject *args)
-{
-    struct creates *creates = &session_of(module)->creates;
-
-    return PyArg_ParseTuple(args, "i", &creates->files.wake) ? PyBool_FromLong(TAILQ_EMPTY(&creates->files.closed))
-                                                             : NULL;
 }
 
 static PyObject *created(PyObject *module, PyObject *Py_UNUSED(args))
@@ -392,9 +372,7 @@ PyMethodDef creates_methods[] = {
     {"create_no_more", create_no_more, METH_VARARGS, NULL},
     {"describe", describe_granted, METH_VARARGS, NULL},
     {"give_numbers", give_numbers, METH_VARARGS, NULL},
-    {"limit_buffered", limit_buffered, METH_VARARGS, NULL},
     {"numbers_left", numbers_left, METH_NOARGS, NULL},
-    {"wake_at_close", wake_at_close, METH_VARARGS, NULL},
     {"created", created, METH_NOARGS, NULL},
     {0},
 };

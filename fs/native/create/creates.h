@@ -5,12 +5,12 @@
  * its LOOKUP is answered here. In a shared directory Python answers the LOOKUP, and offers the name if that has brought
  * a claim. The CREATE of a free name takes one of the inode numbers that Python has provided.
  * The file is then a buffer: calls that only read or change its bytes (buffered_bytes.h), its attributes
- * (buffered_requests.h) or its name (buffered_names.h) are answered from it, in any order. Python takes it over
- * (buffered_handover.h) shortly after the close, when the file stays open for long, and before any other request that
- * concerns it. From then on Python handles the file as if it had created it.
+ * (buffered_requests.h) or its name (buffered_names.h) are answered from it, in any order, and recorded (changes.h).
+ * Python commits a closed file from here (buffered_handover.h). It **adopts** a file that stays open for long, and one
+ * that any other request concerns. From then on Python handles the file as if it had created it.
  *
  * Invariant: Python never carries out a request that concerns a file in this table. concerned() finds these files, and
- * Python takes them over before it sees the request.
+ * Python adopts them before it sees the request.
  */
 #pragma once
 

@@ -22,7 +22,8 @@ struct grant {
     uint64_t node;
     int64_t gid; /* the group of new files; negative: that of their creator */
     int32_t permitted; /* the permission bits that its default access control list allows; negative: it has none */
-    uint64_t kind; /* a new file inherits the same from all directories of one kind; 0: it is like no other */
+    uint64_t kind; /* a new file inherits the same from all directories of one kind; 0: it is like no other, and takes
+                      no steps */
     bool is_mapped; /* files are created for one caller only, and get another owner */
     int64_t caller_uid; /* negative: none */
     uint32_t caller_gid, owner_uid, owner_gid;
@@ -31,8 +32,9 @@ struct grant {
     uint32_t small_files; /* how many files were closed here since Python last took over an open one */
     bool over; /* no more creates or negative lookups are answered */
     bool is_shared;
-    uint32_t buffered; /* if it is shared: how many of its files are here */
-    uint32_t made; /* likewise: how many of its free names were used since Python last offered one */
+    uint32_t buffered; /* how many of its files are here */
+    int64_t changed_ns; /* if it is leased: the last time that their creates and renames have given it */
+    uint32_t made; /* if it is shared: how many of its free names were used since Python last offered one */
     struct hash_table names;
 };
 

@@ -5,9 +5,9 @@
 
 #include "transport/native/constants.h"
 #include "core/node_table.h"
-#include "create/kept_files.h"
 #include "create/buffered_files.h"
 #include "create/bursts.h"
+#include "create/journal.h"
 
 /* Users, or groups, whose quotas have ample room (mds/client/ample_owners.py). */
 struct ample_ids {
@@ -19,7 +19,7 @@ struct ample_ids {
 struct creates {
     struct node_table grants;
     struct buffered_files files;
-    struct kept_files kept;
+    struct journal journal;
     struct bursts bursts;
     bool limits_owners; /* only these may own a file here */
     struct ample_ids users, groups;

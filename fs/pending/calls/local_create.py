@@ -54,7 +54,7 @@ class LocalCreates:
         await self._commits.few_files()
         if not await self._commits.prepare():
             return None
-        self._view.to_change(request.parent)  # keeps the order in which files were created
+        self._view.to_change(request.parent)
         if not self._view.may_make(request) or (allowed := self._view.allowed(request)) is None:
             return None  # the directory changed while this waited for a number, or the grant decides
         directory = self._view.directory_of(name)
@@ -65,7 +65,9 @@ class LocalCreates:
         self._native.changed(request.parent)
         self._native.may_exist(*name)
         numbered, now_ns = msgspec.structs.replace(allowed, ino=self._commits.number()), self._metadata.now_ns()
-        if self._view.is_claimed(name):
+        is_claimed = self._view.is_claimed(name)
+        self._cache.own_name(*name, numbered.ino)
+        if is_claimed:
             dated = msgspec.structs.replace(allowed.attributes or m.NewAttributes(), claimed_ns=directory.mtime_ns)
             made = self._files.add(directory, msgspec.structs.replace(numbered, attributes=dated), now_ns, None)
             self._cache.shared.changed(request.parent, directory.mtime_ns)

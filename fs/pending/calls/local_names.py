@@ -173,7 +173,8 @@ class LocalNames:
         parent, inode, is_rmdir = self._parent(name), self._held_at(name), type(request) is m.Rmdir
         if parent is None or inode is None or inode.is_dir != is_rmdir:
             return None
-        if is_rmdir and (inode.size_bytes or inode.ino in self._queue.files.directories):
+        files = self._queue.files
+        if is_rmdir and (inode.size_bytes or inode.ino in files.directories or files.natively(inode.ino)[0]):
             return None
         if not (is_new or self._may_lose_name(inode)):
             return None

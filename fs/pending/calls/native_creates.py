@@ -1,44 +1,37 @@
-"""NativeCreates: lets the native extension create files in some directories (`fs/native/create/creates.h`), and takes
-them over.
+"""NativeCreates: lets the native extension create files in some directories (`fs/native/create/creates.h`).
 
 Under a name that is this mount's own, programs create, write and close a file without any Python code. That is any free
-name in a directory under a write lease, and in a shared directory each name whose lookup has brought a claim. The mount
-takes over such files CLOSE_MS after their close, many at a time. The extension hands them over in one sequence: the
-closed ones in the order of their closes, then open ones.
+name in a directory under a write lease, and in a shared directory each name whose lookup has brought a claim. The
+closed files enter the queue within CLOSE_MS, and before any later change (`fs/pending/calls/native_files.py`).
 
-:meth:`NativeCreates.take_over` takes that sequence. The extension calls it before a request that concerns one of its
-files, the queue before it grows (`fs/pending/queue/change_queue.py`), and this class before a lease or a claim ends.
+Python adopts the files of a directory before its lease or a claim in it ends, and before the leader is asked about it.
 """
 
-import errno
 import logging
 import os
 import stat
-import sys
-from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from typing import Any, Final, NamedTuple, cast
+from typing import Final, NamedTuple, cast
 
 import msgspec
 import trio
 import xxhash
 from msgspec.structs import replace
 
-from shoalfs.base.errors import PosixError, ShoalError
-from shoalfs.base.ids import InodeId
-from shoalfs.base.limits import CLOSE_MS, NEW_FILE_MS, NEW_FILES_MAX
-from shoalfs.fs.base.loss_list import Call, Change, Place
-from shoalfs.fs.base.request_errors import errno_of
+from shoalfs.base.errors import ShoalError
+from shoalfs.base.ids import InodeId, PoolId
+from shoalfs.base.limits import CLOSE_MS, MIB, NEW_FILE_MS, NEW_FILES_MAX
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.lease_table import Name
 from shoalfs.fs.native import protocol as wire
-from shoalfs.fs.native.interface import NO_USER, NOT_INHERITED, Buffered, Creates, Part
+from shoalfs.fs.native.interface import NO_USER, NOT_INHERITED, Creates, Part
+from shoalfs.fs.pending.calls.native_files import Grant, NativeFiles
 from shoalfs.fs.pending.closing.closed_files import ClosedFiles
 from shoalfs.fs.pending.closing.file_changes import FileChanges
 from shoalfs.fs.pending.ownership.ownership import Ownership
 from shoalfs.fs.pending.queue.commits import Commits
-from shoalfs.fs.pending.queue.file_record import OPEN, can_be_made
+from shoalfs.fs.pending.queue.file_record import NativeEntry, can_be_made
 from shoalfs.fs.pending.queue.queue_sender import QueueSender
 from shoalfs.fs.pending.queue.step_effects import is_small
 from shoalfs.mds import messages as m
@@ -53,6 +46,8 @@ _OPEN_NS: Final = NEW_FILE_MS * 1_000_000 // 2  # a file of this age is taken ov
 _ROOM_S: Final = 0.2  # lookups wait so long for a batch, and only once: they must not depend on chunkservers
 _NUMBERS: Final = 1_024  # inode numbers that are given at a time
 _NUMBERS_LEFT: Final = 256  # if fewer are left, more are given
+_SPARE_FILES: Final = 256  # the extension takes this many files, and bytes, beyond the room for closes
+_SPARE_BYTES: Final = 4 * MIB
 _GRANTS_MAX: Final = 1_024  # one for each directory with a write lease
 _ENTRIES_MAX: Final = 262_144  # the native extension does not begin to create files in a larger directory
 
@@ -81,53 +76,8 @@ def _rights(directory: m.Inode) -> object:
     return _kind(directory), directory.mode, directory.uid, directory.gid, directory.acl
 
 
-class MappedCreators:
-    """Where ids are mapped, the kernel's permission check is not the leader's. So in each of the ``granted``
-    directories the native extension creates files for one user only, whom Python has checked. ``take`` takes over the
-    files of a directory."""
-
-    def __init__(
-        self, native: Creates, core: Core, granted: dict[int, m.Inode], take: Callable[[InodeId], None]
-    ) -> None:
-        self._native = native
-        self._ids = core.session.ids
-        self._handles = core.handles
-        self._records = core.records.buffered
-        self._granted = granted
-        self._take = take
-        self._last: m.Credentials | None = None  # the user for whom Python has last created a file
-        self._admitted: dict[int, m.Credentials] = {}  # the checked user of each node
-        self.mapped: dict[int, m.Credentials] = {}  # the credentials that each node's files are committed with
-
-    def admit(self, directory: InodeId, who: m.Credentials) -> None:
-        """Let the extension create this user's files in the directory, where the user is creating one now."""
-        if self._ids.maps_ids:
-            self._last, node = who, self._handles.node_of(directory)
-            if node in self._granted and self._admitted.get(node) != who:
-                self._take(directory)
-                self.restrict(node)
-
-    def restrict(self, node: int) -> None:
-        """Let the extension create files in the directory only for the last creator. It must have no files there."""
-        if not self._ids.maps_ids:
-            return
-        who = self._last
-        mapped = None if who is None else self._ids.creator(who, self._granted[node])
-        if who is not None and mapped is not None:
-            self._admitted[node], self.mapped[node] = who, mapped
-            self._records.creator(node, mapped)
-            self._native.create_only_for(node, who.uid, who.gid, mapped.uid, mapped.gid)
-        else:
-            self._admitted.pop(node, None)
-            self._native.create_only_for(node, NO_USER, 0, 0, 0)
-
-    def forget(self, node: int) -> None:
-        self._admitted.pop(node, None)
-        self.mapped.pop(node, None)
-
-
 class NativeCreates:
-    """Lets the native extension create files, and takes them over.
+    """Lets the native extension create files, which ``files`` commits.
 
     :meth:`run` must be running. The native extension bounds the number of directories and files.
     """
@@ -150,8 +100,6 @@ class NativeCreates:
         self._handles = core.handles
         self._closes = closes
         self._late = closes.late.files
-        self._drop_caches = core.metadata.drop_everything
-        self._has_lost = False  # the caches may still show files that are lost
         self._sender = sender
         self._queue = sender.queue
         self._reservation = core.files.reservation
@@ -160,40 +108,60 @@ class NativeCreates:
         self._commit_records = core.records.commit  # never within a call, whose own records may be incomplete
         self._prepare = commits.prepare
         self._directories = own.directories
-        self._changes = changes
-        self._is_taking = False
-        # By node: directories in which the native extension creates files, as they were when that began. Invariant: all
-        # its files are in these directories.
-        self._granted: dict[int, m.Inode] = {}
-        self._shared: dict[int, object] = {}  # those of them that are shared, with their rights
+        self._granted: dict[int, Grant] = {}  # by node. Invariant: all files of the extension are in these directories
+        self._pools: dict[PoolId, int] = {}  # how many of them each pool has; no zero entries
+        self._of_pool: dict[PoolId, m.Inode] = {}  # a directory of each
+        self.files = NativeFiles(self._native, self._granted, core, sender, own, closes, changes, self.limit)
         # Invariant: these are held claims, and include the extension's free names and files in shared directories.
         self._offered: set[Name] = set()
         self._unclaimed: set[InodeId] = set()  # shared ones in which claims have ended since the last tick
         self._claims = core.cache.shared.claims
-        self._changed = core.cache.shared.changed
         self._claims.before_end = self._withdraw
         self._metadata = core.metadata
-        self._creators = MappedCreators(self._native, core, self._granted, self.take_over)
+        self._creator: m.Credentials | None = None  # if ids are mapped: the user for whom Python last created a file
+        self._admitted: dict[int, m.Credentials] = {}  # likewise, the checked user of each node
         self._rest = trio.CancelScope()  # is cancelled when ticks may have work again
         self._range = 0  # the end of the range of reserved numbers from which the extension last got some
         self._awaited_s: float | None = None  # the sender's last progress, when :meth:`make_room` has waited in vain
         self._work = trio.Event()
         if native is not None:
-            native.on_buffered(self._taken)
+            self._queue.places = native.on_buffered(self._taken).cast("Q")
+            self._queue.last = self._queue.places[0]
+            self._queue.files.natively = self._buffered_in
             core.session.owners.watch(native.create_only_as)
 
     def admit(self, directory: InodeId, who: m.Credentials) -> None:
-        """Note that this user creates a file in the directory. With mapped ids, the extension then creates theirs."""
-        self._creators.admit(directory, who)
+        """Note that this user creates a file in the directory.
+
+        Where ids are mapped, the kernel's permission check is not the leader's. So in each directory the extension
+        creates files for one user only, whom Python has checked.
+        """
+        if self._session.ids.maps_ids:
+            self._creator, node = who, self._handles.node_of(directory)
+            if node in self._granted and self._admitted.get(node) != who:
+                self.files.adopt(node)
+                self._restrict(node)
+
+    def _restrict(self, node: int) -> None:
+        """Let the extension create files in the directory only for the last creator. It must have no files there."""
+        who, grant = self._creator, self._granted[node]
+        mapped = None if who is None else self._session.ids.creator(who, grant.directory)
+        if who is not None and mapped is not None:
+            self._admitted[node], self._granted[node] = who, grant._replace(mapped=mapped)
+            self._records.creator(node, mapped)
+            self._native.create_only_for(node, who.uid, who.gid, mapped.uid, mapped.gid)
+        else:
+            self._admitted.pop(node, None)
+            self._native.create_only_for(node, NO_USER, 0, 0, 0)
 
     async def run(self) -> None:
-        """Take over new files until cancelled."""
+        """Queue the closed files, and provide for further ones, until cancelled."""
         wake = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         try:
             while True:
                 await self._work.wait()
                 self._work = trio.Event()
-                while self._granted or self._has_lost:
+                while self._granted:
                     await self._tick(wake)
         finally:
             os.close(wake)
@@ -201,17 +169,13 @@ class NativeCreates:
     async def _tick(self, wake: int) -> None:
         self._rest = trio.CancelScope()
         await trio.sleep(_TICK_S)
-        if self._has_lost:
-            self._drop_caches()
-            self._has_lost = False
         if self._granted:
             await self._give_numbers()
-        of_each_pool = {directory.pool: directory for directory in self._granted.values()}
-        if unusable := {pool for pool, directory in of_each_pool.items() if not self._can_store_in(directory)}:
-            for directory in [one for one in self._granted.values() if one.pool in unusable]:
-                self.revoke(directory.ino)
+        if unusable := {pool for pool in self._pools if not self._can_store_in(self._of_pool[pool])}:
+            for grant in [one for one in self._granted.values() if one.directory.pool in unusable]:
+                self.revoke(grant.directory.ino)
         while self._unclaimed:
-            if not self._claims.names_in(ino := self._unclaimed.pop()) and self._handles.node_of(ino) in self._shared:
+            if not self._claims.names_in(ino := self._unclaimed.pop()) and self._is_shared(ino):
                 self.revoke(ino)
         if self._must_pause:
             self.revoke(None)
@@ -236,40 +200,46 @@ class NativeCreates:
         """Leave the extension without files. It has no room for new ones while changes have to wait for a late close,
         or to pass a fence."""
         if self._granted:
-            if not self._is_taking:
-                self._take_files(self._native.take_buffered(0))
+            self.files.adopt(0)
             self.limit()
 
     def limit(self) -> None:
-        """Set aside a part of the reservation for the bytes that the extension accepts."""
-        pools = {directory.pool for directory in self._granted.values()}
-        bytes_max = 0 if self._late or self._files.fence.is_up else self._reservation.spare_bytes(pools) // 2
-        self._reservation.aside_bytes = self._native.limit_buffered(bytes_max) if self._is_enabled else 0
+        """Set aside a part of the reservation for the bytes that the extension accepts, and share the room for closes
+        with it."""
+        if not self._is_enabled:
+            return
+        pools, dirty_bytes = self._pools.keys(), self.files.chunked_bytes
+        spare_bytes = 0 if self._late or self._files.fence.is_up else self._reservation.spare_bytes(pools) // 2
+        bytes_max = min(dirty_bytes + spare_bytes, self._closes.room_bytes + _SPARE_BYTES)
+        files_max = _SPARE_FILES + (0 if self._queue.has_many_files else self._closes.room)
+        self._reservation.aside_bytes = self._native.limit_buffered(bytes_max, files_max) - dirty_bytes
 
     def _take_due(self) -> None:
-        """Commit closed files, as far as earlier ones have left room, and take over those that stay open."""
-        room = 0 if self._queue.has_many_files else self._closes.room
-        self._take_files(self._native.take_closed(room, self._metadata.now_ns() - _OPEN_NS))
+        """Queue the closed files, and adopt those that stay open."""
+        self.files.queue_closed(before_ns := self._metadata.now_ns() - _OPEN_NS)
+        self.files.adopt(0, before_ns)
+
+    def _has_room(self) -> bool:
+        """Whether no commit would make room for further files."""
+        self.limit()
+        return self._closes.room > 0 and not (self.files.inodes and self._native.is_crowded())
 
     async def make_room(self, directory: InodeId) -> bool:
         """A program has not found a name, which it may create next. The native extension leaves that to Python when it
         is nearly full: waiting here costs far less than a file that it has no room for. Returns whether this waited."""
-        node = self._handles.node_of(directory)
-        if node not in self._granted or self._closes.is_held_up():
+        if self._handles.node_of(directory) not in self._granted or self._closes.is_held_up():
             return False
-        if node in self._shared and self._closes.room:  # Python gets all lookups there, crowded or not
+        if self._is_shared(directory) and self._closes.room:  # Python gets all lookups there, crowded or not
             return False
-        waits = not self._closes.room and self._awaited_s != self._sender.progressed_s
+        self._take_due()
+        waits = not self._has_room() and self._awaited_s != self._sender.progressed_s
         if waits:
             with trio.move_on_after(_ROOM_S), suppress(ShoalError):  # the next close returns the error
-                await self._closes.wait_room()
-            self._awaited_s = None if self._closes.room else self._sender.progressed_s
+                await self._sender.until(self._has_room, self._queue.last)
+            self._awaited_s = None if self._has_room() else self._sender.progressed_s
         if not self._records.has_room:
             self.revoke(None)
-        elif self._granted and not self._closes.is_held_up():
-            self._take_due()
-            self.limit()
-            self._commit_records()
+        self._commit_records()
         return waits
 
     # --- where -------------------------------------------------------------------------------------------------------
@@ -278,7 +248,7 @@ class NativeCreates:
         """Let the native extension create files in the directory, under the conditions of :meth:`LocalCreates.make`,
         except for the name. If there is no room, it takes the place of the one that was not used for longest."""
         node = self._handles.node_of(directory)
-        if node in self._shared:
+        if self._is_shared(directory):
             self.revoke(directory)
         if node in self._granted:
             return
@@ -286,11 +256,11 @@ class NativeCreates:
         if inode is None or inode.size_bytes > _ENTRIES_MAX or not self._may_create_in(inode):
             return
         if len(self._granted) == _GRANTS_MAX:
-            self.revoke(next(iter(self._granted.values())).ino)
+            self.revoke(next(iter(self._granted.values())).directory.ino)
         names = self._view.names_in(directory)
         takes_steps = self._directories.takes_steps and self._session.takes_steps and is_small(inode)
         kind = _kind(inode) if takes_steps and not self._session.ids.maps_ids else 0
-        if names is not None and self._create_in(node, inode, names, kind):
+        if names is not None and self._create_in(node, Grant(inode), names, kind):
             self.describe(inode)
 
     def offer(self, name: Name) -> None:
@@ -298,14 +268,18 @@ class NativeCreates:
         if not self._is_enabled or (directory := self._view.free_claim(name)) is None:
             return
         node, rights = self._handles.node_of(name[0]), _rights(directory)
-        if node in self._shared and self._shared[node] != rights:
+        if self._is_shared(name[0]) and self._granted[node].rights != rights:
             self.revoke(name[0])
-        if node not in self._granted and self._may_create_in(directory) and self._create_in(node, directory, None, 0):
-            self._shared[node] = rights
-        if node in self._shared and self._view.name(name) is None:
+        if node not in self._granted and self._may_create_in(directory):
+            self._create_in(node, Grant(directory, rights), None, 0)
+        if self._is_shared(name[0]) and self._view.name(name) is None:
             self._offered.add(name)
             if self._native.offer_claimed(node, name[1]):
                 self._metadata.early.making(name[0])
+
+    def _is_shared(self, directory: InodeId) -> bool:
+        """Whether it is granted as a shared directory."""
+        return (grant := self._granted.get(self._handles.node_of(directory))) is not None and grant.rights is not None
 
     def _may_create_in(self, directory: m.Inode) -> bool:
         if not self._is_enabled or self._must_pause or self._session.room.is_store_full:
@@ -315,13 +289,16 @@ class NativeCreates:
     def _can_store_in(self, directory: m.Inode) -> bool:
         return can_be_made(directory, 0, self._session.map) and self._files.writer.can_store(directory.pool)
 
-    def _create_in(self, node: int, directory: m.Inode, names: list[bytes] | None, kind: int) -> bool:
+    def _create_in(self, node: int, grant: Grant, names: list[bytes] | None, kind: int) -> bool:
         """Grant the directory, as :meth:`Creates.create_in` does."""
+        directory = grant.directory
         if not self._native.create_in(node, names, *_inherited(directory), directory.acl, kind):
             return False
-        self._granted[node] = directory
+        self._granted[node], self._of_pool[directory.pool] = grant, directory
+        self._pools[directory.pool] = self._pools.get(directory.pool, 0) + 1
         self._records.granted(node, directory, is_shared=names is None)
-        self._creators.restrict(node)
+        if self._session.ids.maps_ids:
+            self._restrict(node)
         self.limit()
         self._work.set()
         self._rest.cancel()
@@ -330,15 +307,15 @@ class NativeCreates:
     def _withdraw(self, names: Sequence[Name]) -> None:
         """These claims are about to end. Afterwards the extension has neither their names nor files under them.
 
-        A takeover must end no claim: it could not take the files that the extension still has.
+        An adoption must end no claim: it could not take the files that the extension still has.
         """
         offered = self._offered.intersection(names)
         for directory, name in offered:
             self._native.may_exist(self._handles.node_of(directory), name)
         for directory in {directory for directory, _ in offered}:
-            self.take_over(directory)
+            self.adopt_in(directory)
         self._offered -= offered
-        self._unclaimed.update(directory for directory, _ in names if self._handles.node_of(directory) in self._shared)
+        self._unclaimed.update(directory for directory, _ in names if self._is_shared(directory))
 
     def may_exist(self, directory: InodeId, name: bytes) -> None:
         """Python is about to make this name. The native extension notes names in the requests that it passes on, but
@@ -348,7 +325,7 @@ class NativeCreates:
             self._native.may_exist(self._handles.node_of(directory), name)
 
     def revoke(self, directory: InodeId | None) -> None:
-        """Stop the native extension from creating files in the directory (None: anywhere), and take over those that it
+        """Stop the native extension from creating files in the directory (None: anywhere), and adopt those that it
         has created there. In any case it hands over the writes that it has accepted. It keeps its inode numbers for the
         next directory, unless all are revoked: the session may have ended then."""
         self._take_gathered()
@@ -356,15 +333,19 @@ class NativeCreates:
             self._drop_numbers()
         if not self._granted:
             return
-        nodes = list(self._granted) if directory is None else [self._handles.node_of(directory)]
-        for node in nodes:
-            if node in self._granted:
-                self.take_over(self._granted[node].ino)
-                self._native.create_no_more(node)
-                del self._granted[node]
-                self._shared.pop(node, None)
-                self._records.revoked(node)
-                self._creators.forget(node)
+        if directory is None:
+            self.files.adopt(0)
+        else:
+            self.adopt_file(directory)
+        for node in (
+            list(self._granted) if directory is None else self._granted.keys() & {self._handles.node_of(directory)}
+        ):
+            self.files.adopt(node)
+            self._native.create_no_more(node)
+            if left := self._pools.pop(pool := self._granted.pop(node).directory.pool) - 1:
+                self._pools[pool] = left
+            self._records.revoked(node)
+            self._admitted.pop(node, None)
         if not self._granted:
             self.limit()
 
@@ -375,7 +356,10 @@ class NativeCreates:
             self._drop_numbers()
             self._rest.cancel()
         if self._granted:
-            self._take_files(self._native.take_buffered(0))
+            self.files.queue_closed()
+            self.files.adopt(0, self._metadata.now_ns() + _OPEN_NS)
+            for ino in [ino for ino in self.files.inodes if ino < first]:
+                self.files.adopt(ino)
 
     def _drop_numbers(self) -> None:
         if self._range:
@@ -397,36 +381,72 @@ class NativeCreates:
             self._native.give_numbers(*session.take_inode_numbers(_NUMBERS))
             self._range = session.inode_range
 
-    # --- taking over -------------------------------------------------------------------------------------------------
+    # --- its files ---------------------------------------------------------------------------------------------------
 
-    def take_over(self, directory: InodeId | None) -> None:
-        """Take over all closed files, and the open ones in this directory."""
-        if not self._granted or self._is_taking:
+    def queue_closed(self) -> None:
+        if self._granted:
+            self.files.queue_closed()
+
+    def drain(self, ino: InodeId | None) -> None:
+        """As :meth:`PendingChanges.drain`. The files of a shared directory are adopted, too."""
+        if not self._granted:
             return
-        if directory is not None and (node := self._handles.node_of(directory)) in self._granted:
+        if ino is not None and (node := self._handles.node_of(ino)) in self._granted:
             self._granted[node] = self._granted.pop(node)
-            self._take_files(self._native.take_buffered(node))
-        elif closed := self._native.take_closed(sys.maxsize, 0):
-            self._take_files(closed)
+            self.files.queue_closed()
+            if self._is_shared(ino):
+                self.files.adopt(node)
+        else:
+            self.files.adopt(0 if ino is None else self._handles.node_of(ino))
+
+    def adopt_file(self, ino: InodeId) -> None:
+        """Adopt the file if it is in the queue, so that the leader may know it."""
+        if ino in self.files.inodes:
+            self.files.adopt(ino)
+
+    def adopt_in(self, directory: InodeId) -> None:
+        """Adopt the files in the directory, closed or not."""
+        if (node := self._handles.node_of(directory)) in self._granted:
+            self.files.adopt(node)
+
+    def before_reading(self, inos: Iterable[InodeId | None] | None) -> None:
+        """The leader is about to read these inodes (None: any) for this mount. Adopt the files of those that are leased
+        directories: it may have some of them, or an earlier version."""
+        if self._granted and inos is None:
+            self.files.adopt(0)
+        for ino in filter(None, inos or ()) if self._granted else ():
+            if (grant := self._granted.get(node := self._handles.node_of(ino))) is not None and not grant.rights:
+                self.files.adopt(node)
+
+    def committed(self, entries: Sequence[NativeEntry]) -> None:
+        """As :meth:`NativeFiles.committed`. The reply has ended the extension's attributes of their directories."""
+        self.files.committed(entries)
+        for directory in {entry.directory.ino for entry in entries}:
+            self.describe_again(directory)
+
+    def _buffered_in(self, directory: InodeId) -> tuple[int, int]:
+        return self._native.buffered_in(node) if (node := self._handles.node_of(directory)) in self._granted else (0, 0)
 
     def view(self, inode: m.Inode) -> m.Inode:
         """The attributes with the effects of steps and, in a directory, of the files that were created locally."""
-        if self._granted and self._handles.node_of(inode.ino) in self._granted:
+        if is_granted := bool(self._granted) and self._handles.node_of(inode.ino) in self._granted:
             self.describe_again(inode.ino)
-        if inode.ino in self._queue.files.directories or inode.ino in self._queue.claimed:
+        if is_granted or inode.ino in self._queue.files.directories or inode.ino in self._queue.claimed:
             return self._view.with_own_changes(inode)
         return self._queue.shown(inode) if inode.ino in self._queue.inodes else inode
 
     def describe_again(self, directory: InodeId) -> None:
         """As :meth:`describe`, with its present attributes."""
-        if self._handles.node_of(directory) in self._granted:
-            self.take_over(directory)
+        if (node := self._handles.node_of(directory)) in self._granted:
+            self._granted[node] = self._granted.pop(node)
+            if self._is_shared(directory):
+                self.files.adopt(node)
             if (leased := self._view.under_lease(directory)) is not None:
                 self.describe(leased)
 
     def describe(self, directory: m.Inode) -> None:
-        """The directory is leased with these attributes, and its files were taken over. The native extension uses
-        them, with the pending files, until the inode is invalidated."""
+        """The directory is leased with these attributes. The native extension uses them, with the pending files and its
+        own, until the inode is invalidated."""
         node = self._handles.node_of(directory.ino)
         if node in self._granted:
             self._native.describe(node, wire.attributes(self._view.with_own_changes(directory)))
@@ -444,74 +464,12 @@ class NativeCreates:
         self._handles.invalidator.invalidate((directory,), (), Part.GRANTED)
 
     def _taken(self, node: int, over: bool) -> None:
-        """A request is about to be carried out for which these files have to be taken over. ``over``: no more may be
+        """A request is about to be carried out for which these files have to be adopted. ``over``: no more may be
         created there."""
         if over:
-            self.revoke(self._granted[node].ino)
+            self.revoke(self._granted[node].directory.ino)
         else:
-            self._take_files(self._native.take_buffered(node))
-        self._commit_records()
-
-    def _take_files(self, fields: list[tuple[Any, ...]]) -> None:
-        if not fields:
-            return
-        granted, mapped, taken = self._granted, self._creators.mapped, 0
-        files = [Buffered._make((*one, mapped.get(one[0]), None)) for one in fields]
-        counts = Counter([buffered.parent_node for buffered in files])
-        shared = [granted[node].ino for node in counts.keys() & self._shared.keys()]
-        if not files[0].is_synced or self._native.numbers_left() < _NUMBERS_LEFT:
+            self.files.adopt(node)
+        if self._native.numbers_left() < _NUMBERS_LEFT:
             self._rest.cancel()
-        with self._records.taking([buffered.ino for buffered in files]):
-            self._is_taking = True
-            for directory in shared:
-                self._metadata.shared.withhold(directory, begins=True)  # its size is not whole until all are counted
-            try:
-                for buffered in files:
-                    if buffered.parent_node in self._shared:
-                        self._take_claimed(buffered)
-                    else:
-                        self._changes.take_over(granted[buffered.parent_node], buffered)
-                    taken += 1
-                for node, last in {
-                    buffered.origin_node: buffered for buffered in files if buffered.origin_node
-                }.items():
-                    self._changes.moved_out(granted[node].ino, last)
-                    self._directories.made(granted[node].ino)
-            except Exception as error:  # the extension would end the process, with all other uncommitted data
-                errno_of("taking over a new file", f"inode {buffered.ino}", error)
-                self._lose(files[taken:])
-            finally:
-                self._is_taking = False
-                for directory in shared:
-                    self._metadata.shared.withhold(directory, begins=False)
-        for node, count in counts.items():
-            if node in self._shared:
-                self._metadata.early.making(granted[node].ino)
-            else:
-                self._directories.made(granted[node].ino, count)
-
-    def _take_claimed(self, buffered: Buffered) -> None:
-        name = (self._granted[buffered.parent_node].ino, buffered.name)
-        directory = self._claims.held[name].directory_at(buffered.directory_ns)
-        self._changed(name[0], directory.mtime_ns, is_new=False)
-        self._offered.discard(name)
-        self._changes.take_over(directory, buffered._replace(claimed_ns=directory.mtime_ns))
-
-    def _lose(self, files: list[Buffered]) -> None:
-        """Drop these files and all that were closed after them, as a crash would, and report that."""
-        later = [Buffered(*one) for one in self._native.take_closed(sys.maxsize, 0)]
-        error, inodes = PosixError(errno.EIO, "a bug in shoalfs: see the mount's log"), set[InodeId]()
-        lost = []
-        for buffered in (*files, *later):
-            inodes.update((buffered.ino, directory := self._granted[buffered.parent_node].ino))
-            lost.append(Change((buffered.uid,), Call.CREATE, (Place((directory,), (buffered.name,)),)))
-            if (pending := self._queue.files.get(buffered.ino)) is not None and pending.state is OPEN:
-                self._queue.remove_file(pending)
-                self._files.refuse(buffered.ino, error)
-        log.error("%d new files are lost, the next fsync fails with EIO", len(lost))
-        self._files.losses.add(lost)
-        self._files.fence.lost({buffered.uid for buffered in (*files, *later)})
-        self._sender.losses.add(inodes, len(files) + len(later))
-        self._has_lost = True
-        self._rest.cancel()
-        self._work.set()
+        self._commit_records()

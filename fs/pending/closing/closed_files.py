@@ -18,23 +18,26 @@ What fails is tried again from step 1, and later entries wait.
 
 import errno
 import math
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Awaitable, Sequence
 from operator import attrgetter
 from typing import Final
 
 import trio
+from msgspec.structs import replace
 
 from shoalfs.base.errors import PosixError, ShoalError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import CLOSED_BYTES_MAX, MIB, PUT_MANY_BYTES_MAX
+from shoalfs.fs.base.interfaces import Stored
 from shoalfs.fs.base.request_errors import errno_of
+from shoalfs.fs.chunks.chunk_writer import Write
 from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.data.pending_writes import NOTHING, ClosedBytes
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.pending.closing.close_commits import CloseCommits
 from shoalfs.fs.pending.closing.late_closes import LateCloses
-from shoalfs.fs.pending.queue.file_record import CLOSED, DONE, OPEN, STORING, FileRecord, Result
+from shoalfs.fs.pending.queue.file_record import CLOSED, DONE, OPEN, STORING, FileRecord, NativeEntry, Result
 from shoalfs.fs.pending.queue.queue_sender import STEPS_MS, QueueSender
 from shoalfs.mds import messages as m
 from shoalfs.transport.waiting import wait_for
@@ -67,7 +70,8 @@ class ClosedFiles:
         self._commits = CloseCommits(core, sender, self._of)
         self._awaited: Counter[InodeId] = Counter()  # these files get no further closes; no zero entries
         self._bytes = 0
-        self._waiting: dict[FileRecord, None] = {}  # the records in the state CLOSED
+        self._waiting: dict[FileRecord | NativeEntry, None] = {}  # the entries in the state CLOSED
+        self._begun: deque[tuple[int, float]] = deque()  # of each group of the extension's: its last number, and when
         self._waiting_bytes = 0
         self._nursery: trio.Nursery | None = None
         self._has_ended = False
@@ -90,14 +94,21 @@ class ClosedFiles:
     @property
     def room(self) -> int:
         """The number of closes that need not wait."""
-        is_full = self._bytes >= min(CLOSED_WAITING_BYTES_MAX, self._records.closed_bytes_max)
-        return 0 if is_full else max(0, CLOSED_FILES_MAX - len(self._all))
+        return max(0, CLOSED_FILES_MAX - len(self._all)) if self.room_bytes else 0
+
+    @property
+    def room_bytes(self) -> int:
+        return max(0, min(CLOSED_WAITING_BYTES_MAX, self._records.closed_bytes_max) - self._bytes)
 
     def is_held_up(self) -> bool:
         """Whether closes should wait for their commits."""
         if self._has_ended or (self._queue.entries and self._sender.failure is not None):
             return True
         begun_s = next(iter(self._all)).begun_s if self._all else None
+        while self._begun and not self._queue.has_up_to(self._begun[0][0]):
+            self._begun.popleft()
+        if self._begun:
+            begun_s = self._begun[0][1] if begun_s is None else min(begun_s, self._begun[0][1])
         return begun_s is not None and trio.current_time() > max(begun_s, self._sender.progressed_s) + _HELD_UP_S
 
     async def wait_room(self) -> None:
@@ -180,14 +191,44 @@ class ClosedFiles:
         record.content = content
         if record.state is OPEN:
             self._queue.place(record)
-        if self._waiting_bytes + content.size_bytes > PUT_MANY_BYTES_MAX or len(self._waiting) >= _GROUP_FILES:
-            self._begin_and_send()
-        self._due_s = min(self._due_s, trio.current_time() + _PAUSE_S)
-        self._all[record] = self._waiting[record] = None
+        self._wait(record, content.size_bytes)
+        self._all[record] = None
         self._of.setdefault(record.ino, []).append(record)
         self._bytes += content.size_bytes
-        self._waiting_bytes += content.size_bytes
+
+    def _wait(self, entry: FileRecord | NativeEntry, size_bytes: int) -> None:
+        if self._waiting_bytes + size_bytes > PUT_MANY_BYTES_MAX or len(self._waiting) >= _GROUP_FILES:
+            self._begin_and_send()
+        if self._due_s == math.inf:
+            self._due_s = trio.current_time() + _PAUSE_S
         self._work.set()
+        self._waiting[entry] = None
+        self._waiting_bytes += size_bytes
+
+    def _stop_waiting(self, entry: FileRecord | NativeEntry, size_bytes: int) -> None:
+        if entry in self._waiting:
+            del self._waiting[entry]
+            self._waiting_bytes -= size_bytes
+
+    def add_native(self, entries: Sequence[NativeEntry]) -> None:
+        """Store the chunks of these files of the native extension."""
+        for entry in entries:
+            self._wait(entry, len(entry.file.data))
+
+    def adopting(self, entry: NativeEntry) -> None:
+        """A record is about to take the place of the entry."""
+        self._stop_waiting(entry, len(entry.file.data))
+
+    def resume(self, record: FileRecord, entry: NativeEntry) -> None:
+        """Bring the record as far as the entry that it has replaced: its chunk is being stored, or it was ready."""
+        self._stop_waiting(record, record.closed.size_bytes)
+        record.begun_s = trio.current_time()
+        if entry.stored is not None:
+            record.closed.units[0].stored = entry.stored
+        if entry.step is None:
+            record.move(STORING)
+        else:
+            self._queue.offer(record, record.closed.held())
 
     def keep_handle(self, ino: InodeId) -> bool:
         """A handle on the file is released. True: it counts as open until the file's close is committed."""
@@ -214,9 +255,7 @@ class ClosedFiles:
         if not self._of[ino]:
             del self._of[ino]
         self._bytes -= size_bytes
-        if record in self._waiting:
-            del self._waiting[record]
-            self._waiting_bytes -= size_bytes
+        self._stop_waiting(record, size_bytes)
         if (file := self._files.peek(ino)) is not None:
             file.end_close()
 
@@ -258,7 +297,14 @@ class ClosedFiles:
         waiting, now_s, group = self._waiting, trio.current_time(), []
         self._waiting, self._waiting_bytes, self._due_s = {}, 0, math.inf
         is_any_ready = False
+        if native := [entry for entry in waiting if isinstance(entry, NativeEntry)]:
+            for entry in native:
+                entry.move(STORING)
+            self._begun.append((native[-1].number, now_s))
+            self._nursery.start_soon(self._store_native, native)
         for record in waiting:
+            if isinstance(record, NativeEntry):
+                continue
             record.begun_s, content = now_s, record.closed
             if content.data is not None:
                 self._queue.offer(record, content.held())
@@ -280,12 +326,37 @@ class ClosedFiles:
         except Exception as fault:  # each file meets the fault again
             errno_of("storing closed files", f"{len(group)} inodes", fault)
         for record in group:
-            if record.state is not STORING:
-                continue  # the record is lost
-            if record.closed.is_stored:
-                self._queue.offer(record, record.closed.held())
-            elif self._nursery is not None:
-                self._nursery.start_soon(self._commit_alone, record, None)
+            self._stored(record)
+        self._sender.send_soon()
+
+    def _stored(self, record: FileRecord) -> None:
+        if record.state is not STORING:
+            return  # the record is lost
+        if record.closed.is_stored:
+            self._queue.offer(record, record.closed.held())
+        elif self._nursery is not None:
+            self._nursery.start_soon(self._commit_alone, record, None)
+
+    async def _store_native(self, group: Sequence[NativeEntry]) -> None:
+        """As :meth:`_store`. A file whose chunk is not stored is adopted, and its record tries again."""
+        results: Sequence[Stored | ShoalError | None] = [None] * len(group)
+        try:
+            writes = [
+                Write(replace(one.directory, ino=one.ino), 0, (memoryview(one.file.data),), False) for one in group
+            ]
+            results = await self._files.writer.store_many(writes)
+        except Exception as fault:
+            errno_of("storing closed files", f"{len(group)} inodes", fault)
+        for entry, result in zip(group, results, strict=True):
+            stored = result if isinstance(result, Stored) and result.is_durable else None
+            if stored is None and entry.state is STORING:
+                self._sender.adopt(entry.ino)
+            if isinstance(record := entry.adopted, FileRecord) and record.state is STORING:
+                record.closed.units[0].stored = stored
+                self._stored(record)
+            elif stored is not None and entry.state is STORING:
+                entry.stored, receipts = stored, tuple([one for one in stored.receipts if one.durable])
+                entry.offer(replace(entry.request, extents=(stored.extent(len(entry.file.data)),), receipts=receipts))
         self._sender.send_soon()
 
     async def _commit_alone(self, record: FileRecord, error: ShoalError | None) -> None:

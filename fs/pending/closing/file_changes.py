@@ -11,6 +11,8 @@ import enum
 import mmap
 import os
 import stat
+from collections.abc import Sequence
+from itertools import pairwise
 from typing import Final
 
 from msgspec.structs import replace
@@ -26,8 +28,8 @@ from shoalfs.fs.native.interface import Buffered
 from shoalfs.fs.pending.closing.closed_files import ClosedFiles
 from shoalfs.fs.pending.ownership.ownership import Ownership
 from shoalfs.fs.pending.queue import step_effects as effects
-from shoalfs.fs.pending.queue.change_queue import step_of
-from shoalfs.fs.pending.queue.file_record import CLOSED, FileRecord
+from shoalfs.fs.pending.queue.change_queue import request_in, step_of
+from shoalfs.fs.pending.queue.file_record import CLOSED, STORING, FileRecord, NativeEntry
 from shoalfs.fs.pending.queue.queue_sender import QueueSender
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.new_files import blank_file, new_file
@@ -62,7 +64,8 @@ class FileChanges:
     # --- new files ---------------------------------------------------------------------------------------------------
 
     def add(self, directory: m.Inode, request: m.Create, made_ns: int, directory_ns: int | None) -> m.Inode:
-        """Add a pending file. ``request`` has its number. ``directory_ns``: see :meth:`ChangeQueue.add_file`."""
+        """Add a pending file, whose name the caller caches. ``request`` has its number. ``directory_ns``: see
+        :meth:`ChangeQueue.add_file`."""
         inode = empty_file(directory, request, made_ns)
         age_s = max(0, self._core.metadata.now_ns() - made_ns) / 1e9
         self._sender.add_file(request, directory_ns, age_s, len(inode.acl))
@@ -71,15 +74,65 @@ class FileChanges:
                 request.parent,
                 request.name,
             ) in self._cache.shared.claims.contested
-        self._cache.own_name(request.parent, request.name, request.ino)
         self._cache.born(inode)
         return inode
 
-    def take_over(self, directory: m.Inode, buffered: Buffered) -> None:
+    def adopt(self, directory: m.Inode, buffered: Buffered, entries: Sequence[NativeEntry]) -> None:
         """Continue a file that the native extension has created, as if its calls had come here.
 
-        Most files are never used again, so a closed one gets no FileData if it can do without.
+        ``buffered`` is its first version, and ``entries`` are its places in the queue. The caller caches its name.
         """
+        first, queue, name = entries[0] if entries else None, self._queue, (directory.ino, buffered.name)
+        has_begun = first is not None and (
+            first.state is STORING or first.has_receipts or first.number <= queue.last_sent
+        )
+        newer = queue.files.named.get(name) if len(entries) > 1 and entries[-1].name != name else None
+        if first is not None:
+            self._closes.adopting(first)
+        with queue.in_place_of(first):  # the content that has begun its commit is final, as after a release
+            inode = self._take_over(directory, buffered._replace(is_closed=True) if has_begun else buffered)
+        if first is not None and has_begun and isinstance(first.adopted, FileRecord):
+            self._closes.resume(first.adopted, first)
+        if newer is not None:
+            queue.files.named[name] = newer
+        if not buffered.is_closed:
+            self._open(self._core.files.file(inode), buffered)
+        for before, entry in pairwise(entries):
+            with queue.in_place_of(entry):
+                self._add_version(self._cache.inode(inode.ino) or inode, before, entry)
+
+    def _add_version(self, cached: m.Inode, before: NativeEntry, entry: NativeEntry) -> None:
+        """Make a complete step of a rename, or of a change of times or mode."""
+        step, queue = entry.step, self._queue
+        assert step is not None
+        assert step.at_ns is not None
+        if step.op == m.Op.RENAME:
+            source, target = self._directory(before), self._directory(entry)
+            moved, *directories = effects.renamed(source, target, queue.shown(cached), None, step.at_ns)
+            later = {one.ino: one for one in (source, target) if one.ctime_ns > step.at_ns}
+            dated = (replace(later.get(one.ino, one), size_bytes=one.size_bytes) for one in directories)
+            queue.add(step, (moved, *dated))
+            return
+        record, file = queue.files.get(step.ino), self._core.files.find(step.ino)
+        changed = effects.with_attributes(queue.shown(cached), request_in(step), step.at_ns)
+        assert changed is not None
+        queue.add(step, (changed,))
+        if record is not None:
+            record.has_setattr = True
+            self._sender.times.relearn(changed)
+        if file is not None:
+            file.attributes_set(changed, mtime=True)
+
+    def _directory(self, entry: NativeEntry) -> m.Inode:
+        """The entry's directory as all steps have left it, also the later ones."""
+        ino, queue = entry.directory.ino, self._queue
+        if (cached := self._cache.inode(ino)) is None and ino not in queue:
+            queue.opened_up.add(ino)  # its size may be old, so no step may build on it
+        shown = queue.shown(cached or entry.directory)
+        return queue.files.dated(shown, shown.size_bytes)
+
+    def _take_over(self, directory: m.Inode, buffered: Buffered) -> m.Inode:
+        """Most files are never used again, so a closed one gets no FileData if it can do without."""
         core, data, is_solid = self._core, buffered.data, not (buffered.offset_bytes or buffered.hole_end_bytes)
         may_be_step = (
             is_solid and (buffered.is_closed or buffered.is_synced) and len(data) <= directory.inline_bytes_max
@@ -104,8 +157,7 @@ class FileChanges:
             else:
                 self._fill(core.files.file(inode), buffered)
             core.records.buffered.filled(buffered, inode)
-        if not buffered.is_closed:
-            self._open(core.files.file(inode), buffered)
+        return inode
 
     def _fill(self, file: FileData, buffered: Buffered) -> None:
         """Replay the writes and closes of a buffered file on its FileData."""
@@ -145,8 +197,10 @@ class FileChanges:
         if (cached := self._cache.inode(directory)) is None:
             return
         shown = self._queue.shown(cached)
-        if self._queue.files.dated(shown, shown.size_bytes).ctime_ns < buffered.origin_ns:
-            self._queue.add(buffered.dating_step(directory), (effects.with_entries(shown, buffered.origin_ns, 0),))
+        if max(shown.ctime_ns, self._queue.changed_ns(directory)) < buffered.origin_ns:
+            at_ns = max(buffered.origin_ns, self._queue.files.dated(shown, shown.size_bytes).ctime_ns)
+            step = buffered._replace(origin_ns=at_ns).dating_step(directory)
+            self._queue.add(step, (effects.with_entries(shown, at_ns, 0),))
 
     # --- a place in the queue ----------------------------------------------------------------------------------------
 
@@ -243,7 +297,6 @@ class FileChanges:
             self._queue.add(step, (inode,), [(*name, 1)])
         else:
             self._queue.add(step, (inode, effects.with_file(parent, given.directory_ns or at_ns)))
-        cache.own_name(request.parent, request.name, request.ino)
         cache.born(inode)
         self._entries.born(request.ino)
         return inode

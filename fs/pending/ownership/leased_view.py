@@ -79,7 +79,7 @@ class LeasedView:
         return None if inode is None else self._queue.shown(inode)
 
     def to_change(self, ino: InodeId) -> m.Inode | None:
-        """As :meth:`writable`, with all that the native extension has accepted. Each step of a call begins here, and
+        """As :meth:`writable`, behind all that the native extension has accepted. Each step of a call begins here, and
         no task may wait between this and the step."""
         self._drain(ino)
         return self.writable(ino)
@@ -87,10 +87,11 @@ class LeasedView:
     def writable(self, ino: InodeId) -> m.Inode | None:
         """The inode as the steps have left it, if this mount alone decides its next change, and the queue has room. The
         size of a directory is without its pending files."""
-        inode = self.under_lease(ino) if self._queue.room and ino not in self.at_leader else None
+        is_known = ino not in self.at_leader and ino not in self._queue.opened_up
+        inode = self.under_lease(ino) if self._queue.room and is_known else None
         if inode is None or not inode.nlink or not is_small(inode):
             return None
-        return self._queue.files.dated(inode, inode.size_bytes) if ino in self._queue.files.directories else inode
+        return self._queue.files.dated(inode, inode.size_bytes) if inode.is_dir else inode
 
     def allowed[R: Message](self, request: R, maker: m.Credentials | None = None) -> R | None:
         """As :meth:`IdMapping.allowed`. No task may wait between this and the step."""
@@ -119,11 +120,13 @@ class LeasedView:
         shown = self._queue.shown(directory)
         if claimed := self._queue.claimed_entries(shown.ino):
             shown = replace(shown, size_bytes=max(0, shown.size_bytes + claimed))
-        if not (pending := len(self._queue.files.within(shown.ino)) - self._queue.files.claimed.get(shown.ino, 0)):
-            return shown
+        files = self._queue.files
+        native, _ = files.natively(shown.ino)
+        if not (pending := len(files.within(shown.ino)) - files.claimed.get(shown.ino, 0) + native):
+            return files.dated(shown, shown.size_bytes)
         # Without the lease, other clients may add unknown names. ``shown`` may have files that are being committed.
         count = self._cache.count_in(shown.ino) if shown.ino in self._cache.writes else None
-        return self._queue.files.dated(shown, shown.size_bytes + pending if count is None else count)
+        return files.dated(shown, shown.size_bytes + pending if count is None else count + native)
 
     def is_changing(self, name: Name) -> bool:
         return name in self._changing

@@ -1,6 +1,6 @@
 """Batches: sends the batches of the queue to the leader, and corrects the caches after each result."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from operator import attrgetter
 from typing import Final
 
@@ -33,8 +33,11 @@ class Batches:
         """The most steps that the next batch may have."""
         return min(max(self._session.steps_max, 0) or m.STEPS_TOGETHER_MAX, m.STEPS_TOGETHER_MAX)
 
-    async def send(self, number: int, batch: Batch) -> Sequence[m.Stepped | ShoalError]:
-        """As :meth:`MdsClient.take_steps`."""
+    async def send(
+        self, number: int, batch: Batch, answered: Callable[[Sequence[m.Stepped | ShoalError], bool], None]
+    ) -> Sequence[m.Stepped | ShoalError]:
+        """As :meth:`MdsClient.take_steps`. ``answered`` gets the reply before the caches do, and whether that has
+        granted the write leases of the new inodes."""
         session, commands = self._session.session, [[*filter(None, map(_step_of, entries))] for entries in batch]
         if self._session.locks.has_unsent:
             await self._session.locks.publish()
@@ -44,6 +47,7 @@ class Batches:
             self._records.sending((entry.number for entry in entries) for entries in batch)
         with self._cache.ask() as asking:
             answers, is_granted, leased = await self._session.take_steps(number, commands)
+        answered(answers, is_granted)
         changed, removed, made = list[InodeId](), list[InodeId](), dict[InodeId, bool]()
         for answer in answers:
             if isinstance(answer, m.Stepped):

@@ -6,8 +6,9 @@ chunks are stored. Only the entries before the first one without a step are sent
 the calls. An entry whose call has returned is **promised**: nothing passes it, and it leaves unapplied only together
 with all behind it, as if the mount had died there.
 
-The queue goes on in the native extension, with the files that were closed there. Whatever needs its true end gets it
-from :meth:`ChangeQueue.end`, :meth:`ChangeQueue.behind` or :meth:`LeasedView.to_change`, which take those over.
+The native extension takes places, too, from the same counter: for the files that are closed there, and for changes of
+them. These become entries before Python appends one, or asks for :meth:`ChangeQueue.end` or
+:meth:`ChangeQueue.behind`.
 
 **Invariant**: for each inode that an entry changes, and each directory of a pending file, the leader counts this
 session as the holder of the write lease, or will with the step that makes the inode; unless the session is lost. A
@@ -15,8 +16,10 @@ shared directory is none of these inodes: there the leader counts a claim on eac
 :meth:`ChangeQueue.check` has the others.
 """
 
+from array import array
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, MutableSequence, Sequence
+from contextlib import contextmanager
 from typing import Any, Final
 
 import msgspec
@@ -44,6 +47,7 @@ from shoalfs.fs.pending.queue.file_record import (
     Creation,
     Entry,
     FileRecord,
+    NativeEntry,
     with_steps,
 )
 from shoalfs.mds import messages as m
@@ -98,6 +102,8 @@ class PendingFiles(dict[InodeId, FileRecord]):
         self.named: dict[tuple[InodeId, bytes], InodeId] = {}  # the newest file that is created with each name
         self.claimed: dict[InodeId, int] = {}  # how many files are in each directory under claims; no zero entries
         self.dated_ns: dict[InodeId, int] = {}  # when the files last changed each directory, unless a step has since
+        # How many files the native extension has in a directory, and when they last changed it.
+        self.natively: Callable[[InodeId], tuple[int, int]] = lambda directory: (0, 0)
 
     def within(self, directory: InodeId) -> Mapping[InodeId, FileRecord]:
         """The files that are created in the directory. The result is valid until they change."""
@@ -107,10 +113,10 @@ class PendingFiles(dict[InodeId, FileRecord]):
         return list(self.within(directory))
 
     def dated(self, directory: m.Inode, size_bytes: int) -> m.Inode:
-        """The directory with this size, and with the times that its pending files give it."""
-        dated_ns = self.dated_ns.get(directory.ino)
-        if dated_ns is None or dated_ns <= directory.ctime_ns:
-            return replace(directory, size_bytes=size_bytes)
+        """The directory with this size, and with the times that pending files and those of the extension give it."""
+        dated_ns = max(self.dated_ns.get(directory.ino, 0), self.natively(directory.ino)[1])
+        if dated_ns <= directory.ctime_ns:
+            return directory if size_bytes == directory.size_bytes else replace(directory, size_bytes=size_bytes)
         return replace(directory, size_bytes=size_bytes, mtime_ns=dated_ns, ctime_ns=dated_ns)
 
     def add(self, file: FileRecord) -> None:
@@ -154,8 +160,8 @@ class ChangeQueue:
     """The uncommitted changes of this mount, in the order of their calls.
 
     ``added`` is called when there is something to send, with True if it fills a batch. ``take_closed`` appends the
-    files that were closed in the native extension. Bounds: STEPS_MAX complete steps, and NEW_FILES_MAX pending files;
-    `closed_files.py` bounds the closes.
+    further places of the native extension. Bounds: STEPS_MAX complete steps, and NEW_FILES_MAX pending files;
+    `closed_files.py` bounds the closes, and the extension its own entries.
     """
 
     def __init__(self, records: StepRecords, added: Callable[[bool], None], take_closed: Callable[[], None]) -> None:
@@ -166,6 +172,11 @@ class ChangeQueue:
         self._entries: OrderedDict[int, Entry] = OrderedDict()  # by numbers that rise
         self.entries: Collection[Entry] = self._entries.values()
         self.last = 0  # the last number that an entry has got
+        self.places: MutableSequence[int] | memoryview = array("Q", [0])  # the same, with the extension's further ones
+        self._adopted: NativeEntry | None = None  # the next entry takes its place
+        self.last_sent = 0  # the last number that was in a batch
+        self.native_steps = 0  # how many of the extension's entries need no chunk
+        self._native_files = self._native_bytes = 0  # those with the bytes of a file in their step
         self.last_rewrite = 0  # the number of the last entry with bytes of an older file
         self.files = PendingFiles()
         self.steps = 0  # how many of the entries are complete steps
@@ -275,16 +286,16 @@ class ChangeQueue:
         """Append a step, with all leased inodes that it changes as they are afterwards, and its claimed names."""
         assert changed, step
         inos = tuple([inode.ino for inode in changed])
-        self._append(Entry(step.ino, step, inos, acl_bytes=len(changed[0].acl), claimed=claimed))
+        number = self._append(Entry(step.ino, step, inos, acl_bytes=len(changed[0].acl), claimed=claimed))
         for directory, name, gain in claimed:
-            self.claimed.setdefault(directory, {})[name] = self.last
+            self.claimed.setdefault(directory, {})[name] = number
             self._claimed_entries[directory] = self._claimed_entries.get(directory, 0) + gain
         if self._records:
-            self._records.put(self.last, RecordedStep(step, tuple(changed)))
+            self._records.put(number, RecordedStep(step, tuple(changed)))
         self.steps += 1
         self.steps_made += step.op != _CREATE
         if step.op == m.Op.COMMIT_INLINE:
-            self.last_rewrite = self.last
+            self.last_rewrite = number
         if step.op in _WITH_BYTES:
             self._files += 1
             self._files_bytes += len(step.body)
@@ -294,8 +305,13 @@ class ChangeQueue:
             self.files.dated_ns.pop(inode.ino, None)
             if inode.nlink and (inode.ino == step.replaced or (inode.ino == step.ino and step.op == m.Op.UNLINK)):
                 self.unlinked.add(inode.ino)
-        are_many = self._files >= _FILES_SOON and len(self._entries) == self.steps  # else the closes are waited for
-        self._added(self.steps >= m.STEPS_TOGETHER_MAX or self._files_bytes >= _BYTES_SOON or are_many)
+        self._announce()
+
+    def _announce(self) -> None:
+        steps, files_bytes = self.steps + self.native_steps, self._files_bytes + self._native_bytes
+        are_ready = len(self._entries) == steps  # else the closes are waited for
+        are_many = self._files + self._native_files >= _FILES_SOON and are_ready
+        self._added(steps >= m.STEPS_TOGETHER_MAX or files_bytes >= _BYTES_SOON or are_many)
 
     def add_unlinks(self, steps: Sequence[m.Step], files: Iterable[m.Inode], directory: m.Inode) -> None:
         """As :meth:`add`, each with its file. Only the last counts for the directory: it leaves the queue last. The
@@ -309,22 +325,75 @@ class ChangeQueue:
             shown[ino] = file
             if file.nlink:
                 self.unlinked.add(ino)
-        self.last += len(others)
+        self.last = self.places[0] = self.last + len(others)
         self.steps += len(others)
         self.steps_made += len(others)
         self.add(last_step, (last_file, directory))
 
-    def _append(self, entry: Entry) -> None:
-        entry.number = self.last = self.last + 1
+    def _next_number(self) -> int:
+        if self.places[0] != self.last:
+            self._take_closed()
+        self.last = self.places[0] = self.places[0] + 1
+        return self.last
+
+    def _append(self, entry: Entry) -> int:
+        if (native := self._adopted) is None:
+            entry.number = self._next_number()
+        else:
+            self._end_native(native)
+            entry.number, native.adopted, self._adopted = native.number, entry, None
         self._entries[entry.number] = entry
+        return entry.number
+
+    # --- the native extension's entries ------------------------------------------------------------------------------
+
+    def add_native(self, entries: Sequence[NativeEntry]) -> None:
+        """Append the extension's next entries."""
+        assert entries[0].number > self.last, (entries[0].number, self.last)
+        for entry in entries:
+            self._entries[entry.number] = entry
+            self._count_native(entry, 1)
+            self.steps_made += bool(entry.file.version)
+        self.last = entries[-1].number
+        self._announce()
+
+    def _count_native(self, entry: NativeEntry, change: int) -> None:
+        if entry.step is not None and not entry.has_receipts:
+            self.native_steps += change
+            self._native_files += change * (not entry.file.version)
+            self._native_bytes += change * len(entry.step.body)
+
+    def _end_native(self, entry: NativeEntry) -> None:
+        self._count_native(entry, -1)
+        entry.move(DONE)
+
+    @contextmanager
+    def in_place_of(self, entry: NativeEntry | None) -> Iterator[None]:
+        """The next entry of the block replaces this one. No later entry may change its file."""
+        self._adopted = entry
+        try:
+            yield
+            assert self._adopted is None, self._adopted.ino
+        finally:
+            self._adopted = None
+
+    def remove_native(self, entries: Iterable[NativeEntry], added: Mapping[InodeId, int]) -> None:
+        """These entries are committed, and have added so many files to each directory."""
+        shown = self._shown
+        for entry in entries:
+            self.remove(entry)
+            if (parent := shown.get(entry.directory.ino)) is not None and parent.ctime_ns < entry.file.directory_ns:
+                shown[parent.ino] = replace(parent, mtime_ns=entry.file.directory_ns, ctime_ns=entry.file.directory_ns)
+        for directory in added.keys() & shown.keys():  # later steps build on a size with the files
+            shown[directory] = replace(shown[directory], size_bytes=shown[directory].size_bytes + added[directory])
 
     # --- files -------------------------------------------------------------------------------------------------------
 
     def add_file(self, request: m.Create, directory_ns: int | None, due_s: float, acl_bytes: int = 0) -> None:
         """Add a pending file that is open. ``request`` has its inode number. ``directory_ns``: the time that it gives
         its directory; None: it was created under a claim, and the leader dates the directory."""
-        self.last += 1
-        file = FileRecord(request.ino, number=self.last, creation=Creation.LOCAL, request=request, due_s=due_s)
+        number = self._next_number() if self._adopted is None else self._adopted.number
+        file = FileRecord(request.ino, number=number, creation=Creation.LOCAL, request=request, due_s=due_s)
         file.has_claim, file.acl_bytes = directory_ns is None, acl_bytes
         self.files.add(file)
         self._name(file, directory_ns)
@@ -383,6 +452,9 @@ class ChangeQueue:
     def remove(self, entry: Entry) -> None:
         """The entry is committed, lost, or replaced by a later one. A file that is still pending is open again."""
         del self._entries[entry.number]
+        if isinstance(entry, NativeEntry):
+            self._end_native(entry)
+            return
         if self._records:
             self._records.remove(entry.number)
         if isinstance(entry, FileRecord):
@@ -430,7 +502,7 @@ class ChangeQueue:
         batch: Batch = []
         room_bytes, outcomes_bytes, count, may_go_on = 0, 0, 0, True
         for entry in self._entries.values():
-            if (step := entry.step) is None:
+            if (step := entry.step) is None or (isinstance(entry, NativeEntry) and entry.error is not None):
                 break
             size_bytes = len(step.body) + COMMAND_OVERHEAD_BYTES
             is_full = size_bytes > room_bytes
@@ -471,6 +543,8 @@ class ChangeQueue:
         sizes_bytes = [len(step.body) for step in steps if step is not None and step.op in _WITH_BYTES]
         assert None not in steps
         assert (self.steps, self._files, self._files_bytes) == (len(steps), len(sizes_bytes), sum(sizes_bytes))
+        native = [one.step for one in entries if isinstance(one, NativeEntry) and one.step and not one.has_receipts]
+        assert (self.native_steps, self._native_bytes) == (len(native), sum(len(step.body) for step in native))
         assert self._changed == Counter(ino for entry in entries for ino in entry.inodes)
         assert self._changed.keys() == self._shown.keys()
         claimed = {(directory, name): one.number for one in entries for directory, name, _ in one.claimed}

@@ -41,10 +41,17 @@ def _listed_by(request: object) -> tuple[InodeId, ...]:
 class Commits:
     """Waits, before a request or an fsync, for the uncommitted changes that must come first.
 
-    ``retire_numbers``: as :meth:`NativeCreates.retire_numbers`.
+    ``retire_numbers`` and ``before_reading``: as in :class:`NativeCreates`.
     """
 
-    def __init__(self, core: Core, sender: QueueSender, retire_numbers: Callable[[int], None]) -> None:
+    def __init__(
+        self,
+        core: Core,
+        sender: QueueSender,
+        retire_numbers: Callable[[int], None],
+        before_reading: Callable[[Iterable[InodeId | None] | None], None],
+    ) -> None:
+        self._before_reading = before_reading
         self._session = core.session
         self._cache = core.cache
         self._metadata = core.metadata
@@ -58,6 +65,7 @@ class Commits:
         """Commit all steps and pending files that matter to the request. Raises ShoalError."""
         if type(request) is m.Release:
             await self._session.locks.publish()
+        self._before_reading(None if isinstance(request, m.Rename) else self._read_by(request))
         if self._queue.steps and (last := self._queue.last_step_on(self._read_by(request))):
             await self._sender.wait_committed(last, partial(self._may_pass, request))
         if self._queue.claimed and (last := self._last_claimed_for(request)):

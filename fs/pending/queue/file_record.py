@@ -16,7 +16,9 @@ import msgspec
 
 from shoalfs.base.errors import BadMessage, NotAllowed, PosixError, SessionGone, ShoalError
 from shoalfs.base.ids import InodeId
+from shoalfs.fs.base.interfaces import Stored
 from shoalfs.fs.data.pending_writes import ClosedBytes, Held, fit_in_create
+from shoalfs.fs.native.interface import Buffered
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.new_files import NO_ATTRIBUTES, is_plain_mode, may_own
 
@@ -26,6 +28,8 @@ _FOR_NOW: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EAGAIN
 _BY_ANY_STEP: Final = ("nlink", "parent", "xattr_bytes")
 _BY_SETATTR: Final = ("mode", "acl", "uid", "gid", "atime_ns", "mtime_ns")
 _NO_REQUEST: Final = m.Create(m.ROOT_CREDENTIALS, InodeId(0), b"", 0, False)
+_CREATE: Final = int(m.Op.CREATE)
+_encode: Final = msgspec.msgpack.Encoder().encode
 
 Result = m.Created | m.Progress | ShoalError
 ClaimedChange = tuple[InodeId, bytes, int]
@@ -85,6 +89,37 @@ class Entry(msgspec.Struct, eq=False, gc=False):
     def has_more(self) -> bool:
         """Whether another step follows in the same place."""
         return False
+
+
+class NativeEntry(Entry, eq=False, gc=False, kw_only=True):
+    """The place of one version of a file that is still in the native extension (`fs/pending/calls/native_files.py`).
+
+    It is done when it is committed, or when ``adopted`` has taken its place. It keeps its step then: that may be in a
+    batch which has to be sent again.
+    """
+
+    file: Buffered
+    directory: m.Inode  # as it was granted
+    state: State = CLOSED
+    request: m.Create = _NO_REQUEST  # of the first version, with the bytes that fit into the inode
+    is_chunked: bool = False  # its bytes are one chunk
+    stored: Stored | None = None
+    adopted: Entry | None = None
+    error: ShoalError | None = None  # the file could not be adopted, so it is lost when it is the first
+
+    @property
+    def name(self) -> tuple[InodeId, bytes]:
+        return self.directory.ino, self.file.name
+
+    def move(self, state: State, step: m.Step | None = None) -> None:
+        assert (self.state, state) in TRANSITIONS, (self.ino, self.state, state)
+        self.state, self.step = state, step or self.step
+
+    def offer(self, request: m.Create, at_ns: int | None = None) -> None:
+        """Make the first version ready, with a request that has its content."""
+        self.has_receipts = bool(request.receipts)
+        self.acl_bytes = len(self.directory.default_acl)
+        self.move(READY, m.Step(_CREATE, msgspec.Raw(_encode(request)), self.ino, at_ns=at_ns))
 
 
 class FileRecord(Entry, eq=False, gc=True):

@@ -17,7 +17,7 @@ from shoalfs.fs.base.loss_fence import ANY_USER
 from shoalfs.fs.base.loss_list import Call, Change, Place
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.pending.queue.change_queue import request_in
-from shoalfs.fs.pending.queue.file_record import OPEN, Entry, FileRecord
+from shoalfs.fs.pending.queue.file_record import OPEN, Entry, FileRecord, NativeEntry
 from shoalfs.mds import messages as m
 
 log = logging.getLogger("shoal.fs.losses")
@@ -113,6 +113,7 @@ class Losses:
         """Report entries and pending files that will never be committed, and drop what the caches show of them."""
         inodes = {ino for entry in entries for ino in entry.inodes or (entry.ino,)}
         inodes.update(file.request.parent for file in files)
+        inodes.update(entry.directory.ino for entry in entries if isinstance(entry, NativeEntry))
         inodes.update(directory for entry in entries for directory, _, _ in entry.claimed)
         count = len(entries) + sum(file.state is OPEN for file in files)
         log.error("%d changes of names, attributes or files are lost, the next fsync fails with EIO: %s", count, error)
@@ -150,8 +151,7 @@ class Losses:
         writers = frozenset() if file is None else file.opener.users
         if isinstance(entry, FileRecord):
             return writers - {ANY_USER} | {entry.request.who.uid} if entry.is_pending else writers or {ANY_USER}
-        assert entry.step is not None
-        if isinstance(request := request_in(entry.step), m.CommitInline):
+        if isinstance(request := _request_of(entry), m.CommitInline):
             creator = ANY_USER if file is None else file.committed_inode.uid
             return writers | {creator if request.writer is None else request.writer}
         return {request.who.uid}
@@ -186,5 +186,7 @@ def _request_of(entry: Entry) -> Any:
     """Return the request that an entry stands for, or None for the close of an older file."""
     if isinstance(entry, FileRecord):
         return entry.request if entry.is_pending else None
+    if isinstance(entry, NativeEntry) and not entry.file.version:
+        return entry.request
     assert entry.step is not None
     return request_in(entry.step)

@@ -12,6 +12,8 @@ that finds none in flight makes the first attempt itself, so the reply wakes it 
 import errno
 import logging
 from collections.abc import Callable, Collection, Sequence
+from functools import partial
+from itertools import chain, islice
 from operator import attrgetter
 from typing import Final, NamedTuple
 
@@ -28,7 +30,17 @@ from shoalfs.fs.data.pending_writes import NOTHING, Held
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.pending.queue.batches import Batches
 from shoalfs.fs.pending.queue.change_queue import Batch, ChangeQueue
-from shoalfs.fs.pending.queue.file_record import OPEN, REQUESTED, STORING, Entry, FileRecord, Result, is_final
+from shoalfs.fs.pending.queue.file_record import (
+    DONE,
+    OPEN,
+    REQUESTED,
+    STORING,
+    Entry,
+    FileRecord,
+    NativeEntry,
+    Result,
+    is_final,
+)
 from shoalfs.fs.pending.queue.kept_times import KeptTimes
 from shoalfs.fs.pending.queue.losses import Losses
 from shoalfs.fs.pending.queue.plain_commits import PlainCommits
@@ -42,6 +54,7 @@ log = logging.getLogger("shoal.fs.queue_sender")
 
 _PAUSE_S: Final = STEPS_MS / 1000
 _OPEN_S: Final = NEW_FILE_MS / 1000
+_code_of: Final = attrgetter("code")
 _created: Final = msgspec.msgpack.Decoder(m.Created).decode
 _progress_of: Final = msgspec.msgpack.Decoder(m.Progress).decode
 
@@ -49,8 +62,11 @@ _progress_of: Final = msgspec.msgpack.Decoder(m.Progress).decode
 class SenderCalls(NamedTuple):
     """What the sender needs of the parts above it."""
 
-    take_closed: Callable[[], None]  # takes over the closed files of the native extension
-    take_all: Callable[[], None]  # takes over all its files, and stops it from creating more
+    take_closed: Callable[[], None]  # appends the further entries of the native extension
+    take_all: Callable[[], None]  # adopts all its files, and stops it from creating more
+    adopt: Callable[[InodeId], None]  # adopts one
+    end_applied: Callable[[Sequence[NativeEntry]], None]  # these two are those of `NativeFiles`
+    committed: Callable[[Sequence[NativeEntry]], None]
     hurry_closes: Callable[[], None]  # the closed files are needed soon
     begin_closes: Callable[[], object]  # a task is about to send the closed files
     close_answered: Callable[[FileRecord, Result], None]  # gets each outcome of a record with content, and its loss
@@ -75,6 +91,7 @@ class QueueSender:
         self._records = core.records
         self._files = core.files
         self._above = above
+        self.adopt = above.adopt
         self._awaited: dict[FileRecord, tuple[Held, list[Result]]] = {}  # the open files that :meth:`_create` waits for
         self._batch: Batch | None = None  # the batch that was sent and has no reply yet
         self._is_sending = False  # a task is in :meth:`_attempt`
@@ -280,6 +297,8 @@ class QueueSender:
             self._hurry = trio.Event()
             batch, has_more = self.queue.next_batch(self._batches.steps_max)
             if not batch:
+                if isinstance(first := next(iter(self.queue.entries), None), NativeEntry) and first.error is not None:
+                    self.lose_all(first.error)
                 return
             self._begin(batch, has_more=has_more)
         while self._batch or self._must_pause:
@@ -318,6 +337,7 @@ class QueueSender:
 
     def _begin(self, batch: Batch, *, has_more: bool) -> None:
         self._batch = batch
+        self.queue.last_sent = max(self.queue.last_sent, batch[-1][-1].number)
         self.batches += 1
         if has_more:
             self._hurry.set()
@@ -325,14 +345,14 @@ class QueueSender:
     async def _attempt(self, batch: Batch) -> None:
         self._is_sending = True
         try:
-            answers = await self._batches.send(self.batches, batch)
+            answers = await self._batches.send(self.batches, batch, partial(self._answered, batch))
         except Exception as fault:  # a bug would end the queue, and the mount with it
             error = fault if isinstance(fault, ShoalError) else _reported(fault, self.batches)
             if not is_final(error):
                 log.warning("cannot commit changes of names yet: %s", error)
                 self._failure, self._must_pause = (error, batch[0][0].number), True
                 return
-            answers = [error] * len(batch)
+            self._answered(batch, answers := [error] * len(batch), False)
         finally:
             self._is_sending = False
             self.wake()
@@ -341,9 +361,32 @@ class QueueSender:
             self._take_in(batch, answers)
             self._must_pause = bool(self._rejected or (self._failure is not failure and self.failure))
 
+    def _answered(self, batch: Batch, answers: Sequence[m.Stepped | ShoalError], is_granted: bool) -> None:
+        """Of the extension's entries, leave in the batch only those that need no more than :meth:`_take_in`."""
+        entries = [*chain.from_iterable(batch)]
+        if self._batch is not batch or NativeEntry not in map(type, entries):
+            return
+        outcomes = [one for answer in answers if isinstance(answer, m.Stepped) for one in answer.outcomes]
+        is_clean = is_granted and set(map(type, answers)) == {m.Stepped} and not any(map(_code_of, outcomes))
+        tried = islice(entries, len(outcomes)) if is_clean else entries
+        native = [entry for entry in tried if isinstance(entry, NativeEntry) and entry.state is not DONE]
+        if is_clean and native:
+            self._above.end_applied(native)
+        for entry in () if is_clean else native:
+            self._above.adopt(entry.ino)
+        for some in batch:
+            some[:] = [(entry.adopted or entry) if isinstance(entry, NativeEntry) else entry for entry in some]
+
     def _take_in(self, batch: Batch, answers: Sequence[m.Stepped | ShoalError]) -> None:
         """Steps without an outcome were not tried, and stay ready."""
         losses = self.losses.count
+        if native := [
+            entry
+            for entries, answer in zip(batch, answers, strict=True)
+            for entry, outcome in zip(entries, answer.outcomes if isinstance(answer, m.Stepped) else (), strict=False)
+            if isinstance(entry, NativeEntry) and not outcome.code
+        ]:
+            self._above.committed(native)
         for entries, answer in zip(batch, answers, strict=True):
             for at, entry in enumerate(entries if isinstance(answer, ShoalError) else entries[: len(answer.outcomes)]):
                 if self.losses.count != losses:
@@ -352,7 +395,7 @@ class QueueSender:
                     self._refused(entry, answer)
                 elif (outcome := answer.outcomes[at]).code:
                     self._refused(entry, from_wire(outcome.code, outcome.text))
-                else:
+                elif not isinstance(entry, NativeEntry):
                     self._applied(entry, outcome)
             if not isinstance(answer, ShoalError) and len(answer.outcomes) < len(entries):
                 self._hurry.set()

@@ -110,7 +110,7 @@ C_LIMITS = {
     "fs/native/cache/invalidate.c": {"LOCKED_MAX": (1, 4)},
     "fs/native/cache/records.h": {"OFFERED_MAX": (4, 16)},
     "fs/native/create/granted.c": {"GRANTED_NAMES_MAX": (8, 32)},
-    "fs/native/create/buffered_files.h": {
+    "fs/native/create/blocks.h": {
         "BUFFERED_FILES_MAX": (4, 8),
         "BUFFERED_BYTES_MAX": (8_192, 65_536),
         "BUFFERED_BYTES_ALL_MAX": (262_144,),

@@ -223,4 +223,15 @@ KERNEL_FAULTS = {
 }
 """What it finds on a stock kernel from 6.17 on, which the release check boots."""
 
-ON_MOUNTS = FAULTS | CROWD_FAULTS | KERNEL_FAULTS
+_OTHER_FILES = "other files|Input/output error|No such file|Stale file handle"
+
+JOURNAL_FAULTS = {
+    # In no release
+    "a_checkpoint_leaves_out_the_files_of_the_extension": _fault(0, _OTHER_FILES, checkpoint_native_files=Give(b"")),
+    "adopted_files_stay_in_the_journal": _fault(0, _OTHER_FILES, end_native_files=Skip()),
+    "a_successor_drops_later_versions": _fault(0, _OTHER_FILES, inherit_versions=Skip()),
+    "a_successor_gives_files_new_places": _fault(0, _OTHER_FILES, inherit_place=Give(lambda numbers: next(numbers))),
+}
+"""What random saving finds when its server is killed (`tests/mount/test_mount_journal.py`)."""
+
+ON_MOUNTS = FAULTS | CROWD_FAULTS | KERNEL_FAULTS | JOURNAL_FAULTS

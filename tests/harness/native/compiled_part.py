@@ -1,6 +1,7 @@
 """What the native extension does by itself (fs/native/cache/records.h, create/creates.h), in Python: for tests
 and simulations without a kernel. shim_driver.py tests the real one."""
 
+import copy
 import os
 import struct
 import sys
@@ -24,8 +25,9 @@ from shoalfs.mds.messages import ROOT_CREDENTIALS, Fetched, Inode, SetAttr
 from shoalfs.mds.messages.readers import READER_LOOKUP, ReaderLookup
 
 BUFFERED_NATIVELY = 1 << 62
-BUFFERED_FILES_MAX = 256
-BUFFERED_BYTES_ALL_MAX = 16 << 20
+BUFFERED_FILES_MAX = 768
+BUFFERED_BYTES_ALL_MAX = 36 << 20
+VERSIONS_MAX = 4
 _ATTRIBUTES = struct.Struct("=QQQQQQIIIIIIIIII")  # struct fuse_attr
 _SIZE, _MTIME, _CTIME, _TIMES = 1, 4, 5, 3  # its fields; nanoseconds are so many behind the seconds
 
@@ -35,10 +37,10 @@ def node_of(attributes: bytes) -> int:
     return int.from_bytes(attributes[:8], sys.byteorder)
 
 
-def with_one_more(directory: bytes, made_ns: int) -> tuple[bytes, int]:
-    """What a directory with these attributes is like once a file was made in it, and its time."""
+def with_one_more(directory: bytes, made_ns: int, more: int = 1) -> tuple[bytes, int]:
+    """What a directory with these attributes is like once a file was named in it, and its time."""
     fields = list(_ATTRIBUTES.unpack(directory))
-    fields[_SIZE] += 1
+    fields[_SIZE] += more
     at_ns = max(made_ns, fields[_CTIME] * 1_000_000_000 + fields[_CTIME + _TIMES] + 1)
     for seconds in (_MTIME, _CTIME):
         fields[seconds], fields[seconds + _TIMES] = divmod(at_ns, 1_000_000_000)
@@ -55,6 +57,8 @@ class Grant:
     attributes: bytes | None = None
     is_over: bool = False
     made: int = 0
+    kind: int = 0
+    changed_ns: int = 0
 
     def is_free(self, name: bytes) -> bool:
         return (name in self.names) == self.is_shared
@@ -84,13 +88,20 @@ class BufferedFile:
     directory_ns: int = 0
     is_flushed: bool = False
     is_synced: bool = False
+    place: int = 0
+    version: int = 0
+    origin: int = 0
 
-    def handed_over(self) -> tuple[Any, ...]:
-        """It has no hole, and was not opened again, read, moved or preallocated."""
+    def shown(self) -> tuple[int | None, ...]:
         written_ns = max(self.made_ns, self.written_ns)
         unset = (None, None, None, self.made_ns, written_ns, written_ns)
-        self.attributes = tuple(b if a is None else a for a, b in zip(self.attributes or unset, unset, strict=True))
-        return *vars(self).values(), 0, 0, False, False, False, 0, 0, 0
+        return tuple(b if a is None else a for a, b in zip(self.attributes or unset, unset, strict=True))
+
+    def handed_over(self) -> tuple[Any, ...]:
+        """It has no hole, and was not opened again, read or preallocated."""
+        fields = vars(self) | {"attributes": self.shown(), "data": b"" if self.version else self.data}
+        *first, place, version, origin = fields.values()
+        return *first, 0, 0, False, False, False, origin, self.directory_ns * bool(origin), 0, place, version
 
 
 @dataclass
@@ -126,6 +137,9 @@ class CompiledPart:
     number: int = OPENED_NATIVELY
     granted: dict[int, Grant] = field(default_factory=dict)
     made: dict[int, BufferedFile] = field(default_factory=dict)
+    unqueued: list[BufferedFile] = field(default_factory=list)  # the versions whose places Python does not know yet
+    places: array = field(default_factory=lambda: array("Q", [0]))
+    limit_count: int = BUFFERED_FILES_MAX
     made_count: int = 0
     owners: tuple[set[int], set[int]] | None = None
     limit_bytes: int = BUFFERED_BYTES_ALL_MAX
@@ -454,8 +468,9 @@ class CompiledPart:
 
     # --- making files ------------------------------------------------------------------------------------------------
 
-    def on_buffered(self, take: Callable[[int, bool], None], /) -> None:
+    def on_buffered(self, take: Callable[[int, bool], None], /) -> memoryview:
         self.take = take
+        return memoryview(self.places).cast("B")
 
     def create_in(
         self, node: int, names: Sequence[bytes] | None, gid: int, permitted: int, acl: bytes, kind: int, /
@@ -463,7 +478,7 @@ class CompiledPart:
         if node in self.granted:
             return False
         self.attributes.pop(node, None)
-        self.granted[node] = Grant(set(names or ()), names is None, gid)
+        self.granted[node] = Grant(set(names or ()), names is None, gid, kind=0 if names is None else kind)
         return True
 
     def create_only_as(self, ids, /) -> None:
@@ -497,34 +512,95 @@ class CompiledPart:
     def wake_at_close(self, fd: int, /) -> bool:
         return False
 
-    def take_buffered(self, node: int, /) -> list[tuple[Any, ...]]:
-        meant = [made for made in self.made.values() if node in (0, made.node, made.parent)]
-        closed = [made for made in self.made.values() if made.is_closed]
-        return self._hand_over(closed + [made for made in meant if not made.is_closed])
-
-    def limit_buffered(self, bytes_max: int, /) -> int:
-        self.limit_bytes = min(bytes_max, BUFFERED_BYTES_ALL_MAX)
+    def limit_buffered(self, bytes_max: int, files_max: int, /) -> int:
+        self.limit_bytes, self.limit_count = min(bytes_max, BUFFERED_BYTES_ALL_MAX), min(files_max, BUFFERED_FILES_MAX)
         return max(self.limit_bytes, self._buffered_bytes())
+
+    def is_crowded(self) -> bool:
+        return self._buffered_bytes() >= self.limit_bytes // 4 * 3 or len(self.made) >= self.limit_count // 4 * 3
 
     def _buffered_bytes(self) -> int:
         return sum(len(made.data) for made in self.made.values())
 
-    def take_closed(self, limit: int, before_ns: int, /) -> list[tuple[Any, ...]]:
-        closed = [made for made in self.made.values() if made.is_closed][:limit]
-        return self._hand_over(
-            closed + [made for made in self.made.values() if not made.is_closed and made.made_ns < before_ns]
-        )
+    def buffered_in(self, node: int, /) -> tuple[int, int]:
+        if self.granted[node].is_shared or not self.made:
+            return 0, 0
+        return sum(made.parent == node for made in self.made.values()), self.granted[node].changed_ns
 
-    def _hand_over(self, some: list[BufferedFile]) -> list[tuple[Any, ...]]:
-        for made in some:
+    def queue_closed(self, spared_ns: int, /) -> list[tuple[Any, ...]]:
+        queued, self.unqueued = self.unqueued, []
+        return [made.handed_over() for made in queued]
+
+    def take_buffered(self, node: int, open_before_ns: int = 0, /) -> list[tuple[Any, ...]]:
+        meant = [made for made in self.made.values() if node in (0, made.node, made.parent, made.origin)]
+        if open_before_ns:
+            meant = [made for made in meant if not made.is_closed and made.made_ns < open_before_ns]
+        for made in meant:
             del self.made[made.node]
-        return [made.handed_over() for made in sorted(some, key=lambda made: not made.is_closed)]
+        self.unqueued = [made for made in self.unqueued if made.node in self.made]
+        return [made.handed_over() for made in sorted(meant, key=lambda made: (not made.is_closed, made.place))]
+
+    def end_committed(self, place: int, /) -> list[int]:
+        ended = [made.node for made in self.made.values() if made.is_closed and made.place <= place]
+        for node in ended:
+            del self.made[node]
+        return ended
+
+    def _place(self, made: BufferedFile) -> None:
+        made.place = self.places[0] = self.places[0] + 1
+        self.made[made.node] = made
+        self.unqueued.append(made)
+
+    def _show(self, made: BufferedFile, directory: int, more: int) -> None:
+        grant = self.granted[directory]
+        if grant.attributes is not None:
+            grant.attributes, made.directory_ns = with_one_more(grant.attributes, made.directory_ns, more)
+        grant.changed_ns = max(grant.changed_ns, made.directory_ns)
+
+    def _next_version(self, made: BufferedFile | None) -> BufferedFile | None:
+        """Unlike the extension, this adds one even if nothing has followed the close."""
+        grant = made and self.granted[made.parent]
+        if not (made and made.is_closed and grant.kind and not grant.is_over and self.believes()):
+            return None
+        if made.version == VERSIONS_MAX:
+            return None
+        later = copy.copy(made)
+        later.version += 1
+        later.attributes = (*made.shown()[:-1], max(time.time_ns(), made.shown()[-1] + 1))
+        return later
+
+    def chmod(self, node: int, mode: int) -> bool:
+        """False: Python has to be asked."""
+        if (later := self._next_version(self.made.get(node))) is not None:
+            later.attributes = (mode, *later.attributes[1:])
+            self._place(later)
+        return later is not None
+
+    def rename(self, parent: int, name: bytes, new_parent: int, new_name: bytes) -> bool:
+        """False: Python has to be asked."""
+        made = next((made for made in self.made.values() if (made.parent, made.name) == (parent, name)), None)
+        later, to = self._next_version(made), self.granted.get(new_parent)
+        if later is None or to is None or to.is_over or not to.is_free(new_name):
+            return False
+        if new_parent != parent and (to.kind != self.granted[parent].kind or made.origin):
+            return False
+        self.granted[parent].names.discard(name)
+        to.may_exist(new_name)
+        self.names.pop((new_parent, new_name), None)
+        later.parent, later.name, later.directory_ns = new_parent, new_name, later.attributes[-1]
+        if new_parent != parent:
+            later.origin = parent
+            self._show(later, parent, -1)
+        self._show(later, new_parent, int(new_parent != parent))
+        later.attributes = (*later.attributes[:-1], later.directory_ns)
+        self._place(later)
+        return True
 
     def create(self, parent: int, name: bytes, uid: int = 0, flags: int = os.O_RDWR) -> BufferedFile | None:
         """A new file; None: Python has to be asked."""
         grant = self.granted.get(parent)
         numbers = self.inodes if grant is not None and grant.is_free(name) else []
-        is_full = len(self.made) >= BUFFERED_FILES_MAX or self._buffered_bytes() >= self.limit_bytes
+        is_full = len(self.made) >= self.limit_count or self._buffered_bytes() >= self.limit_bytes
         is_ample = self.owners is None or (uid in self.owners[0] and uid in self.owners[1])
         if not numbers or not is_ample or grant.is_over or not self.believes() or is_full:
             self.give_name(parent, name, appears=True)
@@ -541,8 +617,7 @@ class CompiledPart:
         made.directory_ns = now_ns
         self.made[node] = made
         self.made_count += 1
-        if grant.attributes is not None:
-            grant.attributes, made.directory_ns = with_one_more(grant.attributes, now_ns)
+        self._show(made, parent, 1)
         return made
 
     def write(self, node: int, data: bytes) -> bool:
@@ -561,7 +636,7 @@ class CompiledPart:
         if made is None or made.is_closed:
             return False
         made.is_closed = made.is_flushed = True
-        self.made[node] = self.made.pop(node)  # in the order of the closes
+        self._place(made)
         return True
 
     def denies(self, parent: int, name: bytes) -> bool:
@@ -650,8 +725,8 @@ class Programs:
         return (await self._vfs.symlink(ROOT_CREDENTIALS, parent, name, target)).ino
 
     async def link(self, ino: InodeId, parent: InodeId, name: bytes) -> None:
-        self._compiled.give()
-        self._compiled.may_exist(parent, name)
+        self._compiled.give_name(parent, name, appears=True)
+        self._compiled.give(ino)
         await self._vfs.link(ROOT_CREDENTIALS, ino, parent, name)
 
     async def rmdir(self, parent: InodeId, name: bytes) -> None:
@@ -660,11 +735,15 @@ class Programs:
             await self._vfs.rmdir(ROOT_CREDENTIALS, parent, name)
 
     async def rename(self, parent: InodeId, name: bytes, new_parent: InodeId, new_name: bytes) -> None:
-        self._compiled.give()
-        self._compiled.may_exist(new_parent, new_name)
+        if self._compiled.rename(parent, name, new_parent, new_name):
+            return
+        self._compiled.give_name(parent, name)
+        self._compiled.give_name(new_parent, new_name, appears=True)
         await self._vfs.rename(ROOT_CREDENTIALS, parent, name, new_parent, new_name, 0)
 
     async def chmod(self, ino: InodeId, mode: int) -> None:
+        if self._compiled.chmod(ino, mode):
+            return
         self._compiled.give(ino, changes=True)
         await self._vfs.attributes.setattr(SetAttr(ROOT_CREDENTIALS, ino, mode=mode))
 
@@ -675,5 +754,6 @@ class Programs:
         return None if inode is None else inode.ino
 
     async def getattr(self, ino: InodeId) -> Inode:
-        self._compiled.give(ino)
+        if (grant := self._compiled.granted.get(ino)) is None or grant.is_shared or grant.is_over:
+            self._compiled.give(ino)
         return await self._vfs.attributes.getattr(ino)

@@ -2,12 +2,14 @@
 fs/native/create/creates.h."""
 
 import errno
+import mmap
 import os
 import random
 import struct
 import time
 from collections import Counter
 
+from shoalfs.fs.handover.journal import entries_in
 from shoalfs.fs.native.interface import Buffered, Part
 from shoalfs.process.system import memory_file
 
@@ -80,6 +82,30 @@ def directory_attributes(size: int) -> bytes:
     return ATTR.pack(DIRECTORY, size, 0, 1, 2, 3, 4, 5, 6, 0o40755, 2, OWNER, 9, 0, 4096, 0)
 
 
+class Journal:
+    """The journal of the extension, and what a successor would find in it."""
+
+    def __init__(self, shim, size_bytes: int = 1 << 20) -> None:
+        self.shim, self.memory, self.catch_ups = shim, mmap.mmap(-1, size_bytes), 0
+        self.checkpoint, fd = b"", memory_file("blocks")
+        shim.use_journal(self.memory, fd, 4096, 0, self._catch_up)
+        self.blocks = os.fdopen(fd, "rb")
+
+    def _catch_up(self) -> None:
+        self.catch_ups += 1
+        self.empty()
+
+    def empty(self) -> None:
+        self.shim.buffered_recorded()
+        self.checkpoint, self.memory[:8] = self.shim.journal_entries(), bytes(8)
+
+    def left(self) -> list[tuple[int, int, Buffered]]:
+        log = self.checkpoint + self.memory[8 : 8 + struct.unpack_from("=Q", self.memory)[0]]
+        last = {entry[:2]: entry.state for entry in entries_in(log)}
+        read = (self.shim.read_entry(last[key]) for key in sorted(last))
+        return [(unique, opcode, Buffered(*fields)) for unique, opcode, fields in read]
+
+
 class Maker:
     """Asks as the kernel does, and takes as Python does."""
 
@@ -89,7 +115,7 @@ class Maker:
         self.concerned: list[tuple[int, bool]] = []
         self.taken: list[tuple] = []
         shim.install(lambda *request: self.python.append(request[:3:2]) or True, bytes(range(1, 54)), 0, 0)
-        shim.on_buffered(self._take)
+        self.places = shim.on_buffered(self._take).cast("Q")
 
     def _take(self, node: int, over: bool) -> None:
         self.concerned.append((node, over))
@@ -149,7 +175,8 @@ def check_creates(shim, session) -> None:
     shim.create_no_more(DIRECTORY)
     _check_history(maker)
     _check_claimed_names(maker)
-    _check_copies(maker)
+    _check_versions(maker)
+    _check_journal(maker)
     _check_any_calls(maker)
     shim.give_numbers(0, 0)
     shim.keep_names(0.0, 0.0)
@@ -170,55 +197,108 @@ def _check_names(maker: Maker) -> None:
     maker.shim.believe_until(_FOREVER_S)
 
 
-def _check_copies(maker: Maker) -> None:
-    """Under a holder a successor finds each file as the last reply has left it, until Python has recorded it."""
-    shim, fd = maker.shim, memory_file("copies")
+def _check_versions(maker: Maker) -> None:
+    """A change of a file that other calls have followed takes a place of its own, from the counter that Python uses."""
+
+    def rename(old: bytes, new: bytes, to: int = DIRECTORY):
+        return maker.ask(RENAME, struct.pack("=Q", to) + b"%s\0%s\0" % (old, new))
+
+    def closed(name: bytes) -> int:
+        node, handle, _ = maker.create(name)
+        assert maker.ask(WRITE, write_body(handle, 0, name), node)
+        assert maker.ask(RELEASE, close_body(handle), node)
+        return node
+
+    def queued() -> list[tuple]:
+        files = [Buffered(*one) for one in shim.queue_closed(0)]
+        return [(one.place - start, one.version, one.parent_node, one.name, one.data) for one in files]
+
+    shim, start = maker.shim, maker.places[0]
+    shim.give_numbers(FIRST + 8 * COUNT, COUNT)
+    assert all(shim.create_in(node, [], -1, -1, b"", 9) for node in (DIRECTORY, ELSEWHERE))
+    first, second = closed(b"a"), closed(b"b")
+    assert rename(b"b", b"c") == rename(b"a", b"b") == (0, b"")
+    assert queued() == [(1, 0, DIRECTORY, b"a", b"a"), (2, 0, DIRECTORY, b"c", b"b"), (3, 1, DIRECTORY, b"b", b"")]
+    maker.places[0] += 1  # a step of Python
+    assert maker.ask(SETATTR, set_body(mode=0o100600), second)
+    assert rename(b"c", b"d", ELSEWHERE) == (0, b"")
+    assert queued() == [(5, 1, DIRECTORY, b"c", b""), (6, 2, ELSEWHERE, b"d", b"")]
+    assert [shim.buffered_in(node)[0] for node in (DIRECTORY, ELSEWHERE)] == [1, 1]
+    assert shim.end_committed(start + 2) == [], "each has a later version"
+    assert shim.end_committed(start + 5) == [first]
+    assert [Buffered(*one).version for one in shim.take_buffered(DIRECTORY)] == [2], "its create is there"
+    assert shim.buffered_in(DIRECTORY) == shim.buffered_in(ELSEWHERE) == (0, 0)
+
+    node, other = closed(b"queued"), closed(b"other")
+    (handle,) = struct.unpack_from("=Q", maker.ask(OPEN, struct.pack("=II", os.O_RDWR, 0), other)[1])
+    assert len(queued()) == 2
+    assert maker.ask(READ, write_body(handle, 0, bytes(9))[:-9], other) == (0, b"other")
+    assert shim.end_committed(maker.places[0] - 2) == []
+    assert maker.asks_for(WRITE, write_body(handle, 5, b"late"), other) == [(other, False)], "it may be on its way"
+    assert maker.asks_for(SETATTR, set_body(gid=100), node) == [(node, False)], "an owner needs a credit"
+    node = closed(b"often")
+    queued()
+    assert [bool(maker.ask(SETATTR, set_body(mtime=(count, 0)), node)) for count in range(5)] == [True] * 4 + [False]
+    node, handle, _ = maker.create(b"open")
+    assert maker.ask(FLUSH, close_body(handle), node)
+    assert (len(queued()), shim.end_committed(maker.places[0])) == (1, []), "it is still open"
+    assert maker.asks_for(WRITE, write_body(handle, 0, b"late"), node) == [(node, False)]
+    maker.taken.clear()
+    for node in (DIRECTORY, ELSEWHERE):
+        shim.create_no_more(node)
+
+
+def _check_journal(maker: Maker) -> None:
+    """A successor finds each file as the last reply has left it, until Python has recorded its end."""
+    shim = maker.shim
     shim.take_buffered(ALL)
-    shim.create_no_more(DIRECTORY)
-    assert shim.keep_buffered(fd, 4096, 0, int) == []
+    journal = Journal(shim, 8_192)
     shim.create_in(DIRECTORY, [], -1, -1, b"")
     shim.give_numbers(FIRST + COUNT, COUNT)
-    assert maker.create(b"early") is None, "the directory is not recorded"
-    shim.buffered_recorded()
     wake = os.eventfd(0, os.EFD_NONBLOCK)
     assert shim.wake_at_close(wake)
     for name, data, close in (b"n" * 255, bytes(range(250)) * 40, RELEASE), (b"dup", b"x", FLUSH), (b"open", b"y", 0):
         node, handle, _ = maker.create(name)
-        assert maker.ask(WRITE, write_body(handle, 0, data), node)
+        assert journal.catch_ups, "the directory is recorded first"
+        for at in range(0, len(data), 250):
+            assert maker.ask(WRITE, write_body(handle, at, data[at : at + 250]), node)
         assert maker.ask(SETATTR, set_body(mode=0o600), node)
         assert not close or maker.ask(close, close_body(handle), node)
+    assert journal.catch_ups > 2, "it was full"
     assert (os.eventfd_read(wake), shim.wake_at_close(-1)) == (1, False)
     os.close(wake)
-    taken = shim.take_buffered(ALL)
-    assert maker.create(b"late") is None, "their slots are still needed"
-    assert shim.keep_buffered(fd, 4096, 0, int) == [(4000, CREATE, file) for file in taken]
-    shim.buffered_recorded()
-    assert shim.keep_buffered(fd, 4096, 0, int) == []
-    for count in range(1, 40):  # a large file in one slot after the other
-        shim.buffered_recorded()
-        assert os.fstat(fd).st_blocks * 512 < 5 << 20, "free slots keep only some pages"
+    journal.empty()
+    taken = [(4000, CREATE, Buffered(*file)) for file in shim.take_buffered(ALL)]
+    node, handle, _ = maker.create(b"late")
+    assert maker.ask(WRITE, write_body(handle, 0, b"other bytes"), node)
+    assert journal.left()[:-1] == taken, "their blocks are still needed"
+    journal.checkpoint = shim.journal_entries()
+    assert journal.left()[:-1] == taken, "also after a checkpoint"
+    shim.take_buffered(ALL)
+    journal.empty()
+    assert journal.left() == []
+    for count in range(1, 60):  # a large file in one block after the other
         shim.give_numbers(FIRST + COUNT + 100 * count, count)
         node, handle, _ = [maker.create(b"%d of %d" % (number, count)) for number in range(count)][-1]
-        for at in range(0, 200_000, 10_000):
-            assert maker.ask(WRITE, write_body(handle, at, bytes([count]) * 10_000), node)
-        taken = shim.take_buffered(ALL)
-    assert shim.keep_buffered(fd, 4096, 0, shim.buffered_recorded) == [(4000, CREATE, file) for file in taken]
-    shim.give_numbers(FIRST + COUNT + 100 * 40, 1)
-    assert maker.create(b"recorded first")
-    shim.take_buffered(ALL)
+        for at in range(0, 1 << 20, 1 << 17):
+            assert maker.ask(WRITE, write_body(handle, at, bytes([count]) * (1 << 17)), node)
+        for made in range(node, node - count, -1):
+            shim.take_buffered(made)
+        journal.empty()
+        assert os.fstat(journal.blocks.fileno()).st_blocks * 512 <= 37 << 20, "free blocks keep only some pages"
     shim.create_no_more(DIRECTORY)
-    os.close(fd)
+    assert os.fstat(journal.blocks.fileno()).st_blocks * 512 < 5 << 20, "and fewer when no files are created"
+    journal.blocks.close()
 
 
 def _check_any_calls(maker: Maker) -> None:
     """Random calls on one file, until it is Python's. Python, and a successor, get what it has become."""
-    rng, shim, fd = random.Random(3), maker.shim, memory_file("copies")
-    shim.keep_buffered(fd, 0, 0, int)
+    rng, shim, journal = random.Random(3), maker.shim, Journal(maker.shim)
     shim.give_numbers(FIRST + 4 * COUNT, COUNT)
     assert all(shim.create_in(node, [], -1, -1, b"", 9) for node in (DIRECTORY, ELSEWHERE))
     answered = Counter()
     for number in range(400):
-        shim.buffered_recorded()
+        journal.empty()
         maker.taken.clear()
         parent, name, content = DIRECTORY, b"%d" % number, b""
         node, handle, _ = maker.create(name)
@@ -241,15 +321,15 @@ def _check_any_calls(maker: Maker) -> None:
             answered[opcode], content = answered[opcode] + 1, calls[opcode][1]
             parent, name = (to, name + b"+") if opcode == RENAME else (parent, name)
             handle = struct.unpack_from("=Q", done[1])[0] if opcode == OPEN else handle
-        (taken,), ((*_, copy),) = maker.taken or shim.take_buffered(ALL), shim.keep_buffered(fd, 0, 0, int)
-        for one in (Buffered(*taken), Buffered(*copy)):
+        (taken,), ((*_, copy),) = maker.taken or shim.take_buffered(ALL), journal.left()
+        for one in (Buffered(*taken), copy):
             found = (bytes(one.offset_bytes) + one.data).ljust(one.hole_end_bytes, b"\0")
             assert (one.parent_node, one.name, one.handle, found) == (parent, name, handle, content)
             assert one.origin_node == (0 if parent == DIRECTORY else DIRECTORY)
     assert all(answered[opcode] > 100 for opcode in calls), answered
     for node in (DIRECTORY, ELSEWHERE):
         shim.create_no_more(node)
-    os.close(fd)
+    journal.blocks.close()
 
 
 def _check_claimed_names(maker: Maker) -> None:
@@ -322,23 +402,24 @@ def _check_one_file(maker: Maker) -> None:
     for name in (b"security.capability", b"security.selinux"):
         assert maker.ask(GETXATTR, struct.pack("=II", 0, 0) + name + b"\0", node) == (errno.ENODATA, b"")
     assert maker.ask(FLUSH, close_body(handle), node) == (0, b"")
-    assert maker.shim.take_closed(10, 1) == [], "its release is about to come"
+    assert maker.shim.queue_closed(1) == [], "its release is about to come"
     assert maker.ask(RELEASE, close_body(handle), node) == (0, b"")
-    assert maker.shim.take_closed(0, 0) == []
-    (made,) = maker.shim.take_closed(10, 0)
+    assert maker.shim.queue_closed(1) == [], "and a rename may follow"
+    (made,) = maker.shim.queue_closed(1)
+    assert (maker.shim.queue_closed(0), maker.shim.end_committed(maker.places[0])) == ([], [node])
     flags = os.O_RDWR | os.O_CREAT
     assert made == (
         *(DIRECTORY, b"one", node, handle, 0o664, 0o22, flags, OWNER, 100, True),
         *(made_ns, written_ns, b"some data", (None, None, None, made_ns, written_ns, written_ns), made_ns, True),
-        *(False, 0, 0, False, False, False, 0, 0, 0),
+        *(False, 0, 0, False, False, False, 0, 0, 0, maker.places[0], 0),
     )
     assert maker.shim.take_buffered(ALL) == []
     assert maker.ask(LOOKUP, b"one\0") is None, "it is Python's"
     assert maker.create(b"one") is None
     # One that is open when it is taken.
     node, handle, _ = maker.create(b"two", flags=os.O_WRONLY | os.O_EXCL | os.O_TRUNC)
-    assert maker.shim.take_closed(10, time.time_ns() - 10**9) == [], "not so old yet"
-    (made,) = maker.shim.take_closed(0, time.time_ns() + 10**9)
+    assert maker.shim.take_buffered(ALL, time.time_ns() - 10**9) == [], "not so old yet"
+    (made,) = maker.shim.take_buffered(ALL, time.time_ns() + 10**9)
     assert (made[1], made[9], made[11:17]) == (
         b"two",
         False,
@@ -453,7 +534,7 @@ def _check_attributes(maker: Maker) -> None:
     assert (fields[3], fields[9]) == (5, 0o100640)
     fields = told(SETATTR, set_body(mtime=(9, 10)))
     maker.ask(RELEASE, close_body(handle), node)
-    (made,) = maker.shim.take_closed(10, 0)
+    (made,) = maker.shim.take_buffered(ALL)
     ctime_ns = fields[5] * 10**9 + fields[8]
     assert made[12:14] == (b"datamore", (0o640, OWNER, 100, 5 * 10**9 + 6, 9 * 10**9 + 10, ctime_ns))
     node, handle, _ = maker.create(b"set in part")
@@ -464,7 +545,7 @@ def _check_attributes(maker: Maker) -> None:
     node, handle, _ = maker.create(b"set and closed")
     maker.ask(RELEASE, close_body(handle), node)
     assert told(SETATTR, set_body(mode=0o100600))[9] == 0o100600
-    (made,) = maker.shim.take_closed(10, 0)
+    (made,) = maker.shim.take_buffered(ALL)
     assert Buffered(*made).attributes[0] == 0o600
 
 
@@ -491,7 +572,8 @@ def _check_order_of_closes(maker: Maker) -> None:
         maker.taken.clear()
         rename = struct.pack("=Q", DIRECTORY) + b"again %d\0free\0" % opcode, DIRECTORY
         assert maker.ask(opcode, *(rename if opcode == RENAME else (write_body(handle, 6, b"more"), node))) is None
-        assert [(one[2], Buffered(*one).is_flushed_empty) for one in maker.taken] == [(node, True), (marker[0], False)]
+        assert [(one[2], Buffered(*one).is_flushed_empty) for one in maker.taken] == [(node, True)]
+        assert [one[2] for one in maker.shim.take_buffered(ALL)] == [marker[0]]
     maker.taken.clear()
 
 
@@ -551,7 +633,8 @@ def _check_what_is_concerned(maker: Maker) -> None:
     assert maker.asks_for(CREATE, create_body(b"created")) == [(node, False)]
     for opcode in (GETATTR, STATX, READDIR, FSYNCDIR):
         fresh(b"asked%d" % opcode)
-        assert maker.asks_for(opcode, bytes(40)) == directory, opcode
+        assert maker.shim.buffered_in(DIRECTORY)[0] == 1
+        assert maker.asks_for(opcode, bytes(40)) == directory * (opcode in (READDIR, FSYNCDIR)), opcode
         assert maker.asks_for(opcode, bytes(40), ELSEWHERE) == [], opcode
     for opcode in (SETATTR, SETXATTR, REMOVEXATTR):
         fresh(b"changed%d" % opcode)
@@ -564,9 +647,6 @@ def _check_what_is_concerned(maker: Maker) -> None:
     for number, (opcode, body) in enumerate(
         (
             (RMDIR, b"d\0"),
-            (RENAME, struct.pack("=Q", ELSEWHERE) + b"a\0b\0"),
-            (RENAME2, struct.pack("=QII", ELSEWHERE, 0, 0) + b"a\0b\0"),
-            (LINK, struct.pack("=Q", 99) + b"link\0"),
             (COPY_FILE_RANGE, bytes(56)),
             (SYNCFS, bytes(8)),
         )
@@ -575,6 +655,12 @@ def _check_what_is_concerned(maker: Maker) -> None:
         maker.shim.take_buffered(ALL)
         fresh(b"all again%d" % number)
         assert maker.asks_for(opcode, body, ELSEWHERE) == everything, opcode
+    both = [fresh(b"source"), maker.create(b"target")[0], maker.create(b"linked to")[0], maker.create(b"beside")[0]]
+    assert maker.asks_for(RENAME, struct.pack("=Q", DIRECTORY) + b"source\0target\0") == [
+        (one, False) for one in both[:2]
+    ]
+    assert maker.asks_for(LINK, struct.pack("=Q", both[2]) + b"link\0", ELSEWHERE) == [(both[2], False)]
+    assert maker.asks_for(RENAME2, struct.pack("=QII", DIRECTORY, 0, 0) + b"a\0b\0") == []
     for opcode in (FORGET, BATCH_FORGET, STATFS, OPENDIR, RELEASEDIR, ACCESS, GETXATTR, LISTXATTR, TMPFILE):
         fresh(b"no%d" % opcode)
         maker.concerned.clear()
@@ -606,12 +692,12 @@ def _check_what_is_concerned(maker: Maker) -> None:
 
 def _check_bounds(maker: Maker) -> None:
     shim = maker.shim
-    shim.give_numbers(FIRST + 100_000, 300)
-    assert shim.numbers_left() == 300
+    shim.give_numbers(FIRST + 100_000, 812)
+    assert shim.numbers_left() == 812
     made = []
     while (one := maker.create(b"many%d" % len(made))) is not None:
         made.append(one)
-    assert len(made) == 256, "so many at a time"
+    assert len(made) == 768, "so many at a time"
     assert shim.numbers_left() == 44
     assert [one[2] for one in shim.take_buffered(DIRECTORY)] == [node for node, *_ in made]
     while maker.create(b"more%d" % shim.numbers_left()) is not None:
@@ -624,8 +710,8 @@ def _check_bounds(maker: Maker) -> None:
         assert maker.ask(WRITE, write_body(one[1], 0, bytes(1 << 17)), one[0]) is not None
         assert maker.ask(WRITE, write_body(one[1], 1 << 17, bytes(1 << 17)), one[0]) is not None
         written += 1
-    assert written == 64, "16 MiB in all"
-    assert sum(len(one[12]) for one in shim.take_buffered(ALL)) == 16 << 20
+    assert written == 144, "36 MiB in all"
+    assert sum(len(one[12]) for one in shim.take_buffered(ALL)) == 36 << 20
     assert maker.create(b"room again") is not None
     shim.take_buffered(ALL)
     granted = [node for node in range(1_000, 2_100) if shim.create_in(node, [], -1, -1, b"")]
@@ -697,7 +783,9 @@ def _check_history(maker: Maker) -> None:
             assert maker.ask(RELEASE, close_body(files[node][2]), node) is not None
             files[node][3] = True
         elif what < 0.85:
-            check(shim.take_closed(rng.randrange(30), rng.choice((0, time.time_ns()))))
+            queued = [Buffered(*one) for one in shim.queue_closed(0)]
+            assert shim.end_committed(maker.places[0]) == [one.ino for one in queued]
+            check([*queued, *shim.take_buffered(ALL, rng.choice((1, time.time_ns())))])
         elif what < 0.86:
             check(shim.take_buffered(rng.choice((ALL, node, DIRECTORY, ELSEWHERE))))
     check(shim.take_buffered(ALL))

@@ -172,7 +172,7 @@ def fsync_does_not_wait_for_steps(patch: Patch) -> None:
 @found_by(histories.the_reply_to_a_batch_is_lost)
 def a_batch_is_repeated_under_a_new_number(patch: Patch) -> None:
     real, numbers = Batches.send, count(1)
-    patch.setattr(Batches, "send", lambda self, _, batch: real(self, next(numbers), batch))
+    patch.setattr(Batches, "send", lambda self, _, batch, answered: real(self, next(numbers), batch, answered))
 
 
 @found_by(histories.the_leader_changes_amid_steps)

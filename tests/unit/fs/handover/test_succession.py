@@ -20,6 +20,7 @@ from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.method import Nothing
 from shoalfs.fs.fuse.takeover import can_resend
 from shoalfs.fs.handover.files import STREAM_BYTES
+from shoalfs.fs.handover.journal import FileEntry
 from shoalfs.fs.handover.records import Records, Table
 from shoalfs.fs.handover.succession import Inheritance, Memory, Succession
 from shoalfs.fs.native.interface import Buffered
@@ -84,6 +85,8 @@ async def test_a_claimed_file_that_is_left_in_the_extension_is_committed_under_a
         ino = commits.number()
         Table(held._records, "granted", int, m.Inode).put_now({5: directory})
         Table(held._records, "granted shared", int, bool).put_now({5: True})
+        held._records.native_entries = FileEntry(ino, 0, b"its state").packed
+        held._records._checkpoint()
     left = Buffered(*[0] * (len(Buffered._fields) - 2))._replace(
         parent_node=5,
         name=b"f",
@@ -95,7 +98,7 @@ async def test_a_claimed_file_that_is_left_in_the_extension_is_committed_under_a
     )
     with patch.object(ChangeQueue, "add_file", autospec=True, side_effect=ChangeQueue.add_file) as added:
         async with (
-            process(ORDERED, copies=Mock(keep_buffered=lambda *_: [(0, 0, left)])),
+            process(ORDERED, copies=Mock(read_entry=lambda _: (0, 0, left), journal_entries=bytes)),
             process.cluster.client() as other,
         ):
             assert await other.read_file(b"f") == b"closed"

@@ -314,6 +314,7 @@ async def test_a_fault_in_taking_over_a_file_is_reported_and_no_later_close_pass
         names = (b"earlier", b"faulty", b"_SUCCESS")
         for name in names:
             make(one, directory, name, name)
+        one.compiled.give(directory)
         with pytest.raises(PosixError, check=lambda error: error.errno == errno.EIO):
             await one.vfs.fsyncdir(handle)
         assert one.pending.counts.lost == 2
