@@ -11,7 +11,7 @@ a fill that has made its own claim, so no requests wait for each other in a circ
 
 import logging
 import math
-from collections import Counter, OrderedDict
+from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -22,6 +22,7 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
+from shoalfs.base.bounded_dict import BoundedDict
 from shoalfs.base.buffers import Payload
 from shoalfs.base.checksum import CHUNK_HASH_BYTES
 from shoalfs.base.errors import (
@@ -118,7 +119,7 @@ class CacheService:
         self._seeds: dict[str, int] = {}
         self._avoided: dict[str, float] = {}
         self._fills: dict[Part, _Fill] = {}
-        self._claims: OrderedDict[Part, str] = OrderedDict()
+        self._claims = BoundedDict[Part, str](_CLAIMS_MAX)
         self._asked: list[GetChunk] = []  # of peers, now
         self._fetches = 0  # from chunkservers, now
         self._peer_slots, self._origin_slots = trio.CapacityLimiter(_FILLS_MAX), trio.CapacityLimiter(_FILLS_MAX)
@@ -275,8 +276,6 @@ class CacheService:
         part = blocks_around(claim.request)[0]
         if self._claims.get(part, claim.failed) == claim.failed:
             self._claims[part] = claim.request.relay
-            if len(self._claims) > _CLAIMS_MAX:
-                self._claims.popitem(last=False)
         return self._claims[part]
 
     async def _get_each(self, requests: list[GetChunk]) -> list[Blocks | None]:

@@ -4,7 +4,6 @@ One call concerns one target. The caller chooses the replicas, and what to do wh
 hashed in a thread, small data in place.
 """
 
-from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
 from functools import partial
@@ -14,6 +13,7 @@ from typing import Final, NamedTuple
 import msgspec
 import trio
 
+from shoalfs.base.bounded_dict import BoundedDict
 from shoalfs.base.buffers import Payload
 from shoalfs.base.checksum import chunk_hash, damaged_block, hashes_fit
 from shoalfs.base.errors import (
@@ -120,7 +120,7 @@ class ChunkClient:
         self._permits = permits or Permits()
         self._network = network
         self._put_bytes_max: dict[TargetId, int] = {}  # of a PUT_MANY, from the last reply
-        self._hash_lists: OrderedDict[bytes, bytes] = OrderedDict()  # of large chunks; the least recently used first
+        self._hash_lists = BoundedDict[bytes, bytes](_HASH_LISTS_MAX)  # of large chunks; the least recently used first
         self._batcher = PutBatcher(self._put_many)
 
     @property
@@ -297,9 +297,6 @@ class ChunkClient:
             raise _CameWrong(f"target {target.id} has another chunk {chunk:#x} than the file")
         if chunk_bytes > CHUNK_BYTES_DEFAULT:
             self._hash_lists[chunk_hash] = hashes
-            self._hash_lists.move_to_end(chunk_hash)
-            if len(self._hash_lists) > _HASH_LISTS_MAX:
-                self._hash_lists.popitem(last=False)
         find = partial(damaged_block, payload, hashes, start // BLOCK_BYTES)
         damaged = find() if len(payload) <= HASH_INLINE_BYTES_MAX else await trio.to_thread.run_sync(find)
         if damaged is not None:

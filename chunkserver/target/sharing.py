@@ -1,10 +1,10 @@
 """Lets clients on this machine read segments themselves: says where chunks lie, and hands out descriptors."""
 
 import os
-from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final
 
+from shoalfs.base.bounded_dict import BoundedDict
 from shoalfs.base.errors import ChunkMissing
 from shoalfs.base.ids import ChunkId
 from shoalfs.base.limits import DIRECT_BYTES_MIN
@@ -24,7 +24,7 @@ class Sharing:
     def __init__(self, store: ChunkStore, in_thread: Callable[..., Awaitable[Any]]) -> None:
         self._store = store
         self._in_thread = in_thread
-        self._located: OrderedDict[ChunkId, None] = OrderedDict()  # least recently first
+        self._located = BoundedDict[ChunkId, None](LOCATED_KEPT_MAX)  # least recently first
 
     async def locate(self, chunks: Sequence[ChunkId]) -> tuple[Location | None, ...]:
         rows = {chunk: row for chunk in chunks if (row := self._store.reader.known_row(chunk)) is not None}
@@ -36,9 +36,6 @@ class Sharing:
         is_repeated = chunk in self._located
         if row.chunk_bytes >= DIRECT_BYTES_MIN:
             self._located[chunk] = None
-            self._located.move_to_end(chunk)
-            if len(self._located) > LOCATED_KEPT_MAX:
-                self._located.popitem(last=False)
         self._store.counters["chunks_located"] += 1
         data_offset_bytes = record.data_offset(row.chunk_bytes)
         return Location(row.segment, row.position_bytes, record.HEADER_BYTES, data_offset_bytes, is_repeated)

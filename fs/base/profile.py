@@ -139,7 +139,7 @@ class Recording:
         self._read_bytes = self._read_files = 0
         self.read_inodes: set[int] = set()  # the inodes in ``_files`` that were read
         self.polled_s = 0.0
-        self._refused_s: dict[int, float] = {}  # by inode: when its lock was last refused
+        self._refused_s = BoundedDict[int, float](FILES_KEPT)  # by inode: when its lock was last refused
         self._readers: set[int] = set()
         self._places: dict[tuple[int, int], bool] = {}  # by inode and offset: whether it was read again
 
@@ -169,8 +169,6 @@ class Recording:
             self.polled_s += gap_s
         if is_refused:
             self._refused_s[ino] = began_s + took_s
-            if len(self._refused_s) > FILES_KEPT:
-                del self._refused_s[next(iter(self._refused_s))]
 
     def reads(self) -> Reads:
         repeated_percent = 100 * sum(self._places.values()) // max(1, len(self._places))

@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 
 import trio
 
+from shoalfs.base.bounded_dict import BoundedDict
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import LARGE_CREDIT_BYTES_MAX
 from shoalfs.fs.data.dirty_throttle import DirtyThrottle
@@ -62,8 +63,10 @@ class AccountCredits:
     def __init__(self, budget: DirtyThrottle) -> None:
         self.ended = 0
         self._budget = budget
-        self._credits: dict[m.Account, TimedCredit] = {}  # the oldest first
-        self._trees: dict[InodeId, tuple[InodeId | None, float]] = {}  # of directories, and until when; likewise
+        self._credits = BoundedDict[m.Account, TimedCredit](_ACCOUNTS_MAX)  # the oldest first
+        self._trees = BoundedDict[InodeId, tuple[InodeId | None, float]](
+            _ACCOUNTS_MAX
+        )  # of directories, and until when; likewise
         self._moved_bytes = self._moved_files = self._queued_bytes = 0
         self._queued: deque[tuple[int, int]] = deque()  # each uncommitted move: its number in the queue, and its size
 
@@ -128,17 +131,11 @@ class AccountCredits:
 
     def grant(self, asked: Asked, given: Mapping[m.Account, m.Credit]) -> None:
         for account, credit in given.items():
-            self._credits.pop(account, None)
             self._credits[account] = asked.granted(credit)
-        while len(self._credits) > _ACCOUNTS_MAX:
-            del self._credits[next(iter(self._credits))]
 
     def note_tree(self, directory: InodeId, tree: InodeId | None) -> None:
         """Keep the directory's quota tree for as long as a credit."""
-        self._trees.pop(directory, None)
         self._trees[directory] = tree, trio.current_time() + _CREDIT_S
-        if len(self._trees) > _ACCOUNTS_MAX:
-            del self._trees[next(iter(self._trees))]
 
     def tree_of(self, directory: InodeId) -> InodeId | None:
         tree, until_s = self._trees.get(directory, (None, 0.0))
@@ -148,4 +145,5 @@ class AccountCredits:
         """End all credits. Refusals stay, or each call that goes to the leader for one would ask again first."""
         self.ended += 1
         self._trees.clear()
-        self._credits = {key: one for key, one in self._credits.items() if not (with_refusals or one.size_bytes)}
+        for key in [key for key, one in self._credits.items() if with_refusals or one.size_bytes]:
+            del self._credits[key]

@@ -12,6 +12,7 @@ from typing import Final, NoReturn
 
 import trio
 
+from shoalfs.base.bounded_dict import BoundedDict
 from shoalfs.base.limits import CHUNK_BYTES_DEFAULT, READAHEAD_STEP_BYTES
 from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.chunks.cold_reads import COLD_READAHEAD_BYTES_MAX
@@ -33,7 +34,7 @@ class Readahead:
         self._counters = counters
         self._cache_bytes = cache_bytes
         self._engine = engine
-        self._followed: dict[int, int] = {}  # how far each inode was followed
+        self._followed = BoundedDict[int, int](_FOLLOWED_MAX)  # how far each inode was followed
         self._fitting = max(_IN_FLIGHT_MIN, min(PREFETCHES_IN_FLIGHT_MAX, cache_bytes // CHUNK_BYTES_DEFAULT))
         self._wide_steps = 0  # the steps of the widest window that is queued
         self._slots = trio.CapacityLimiter(self._fitting)
@@ -74,8 +75,6 @@ class Readahead:
             return end, end
         before = self._followed.pop(ino, 0)
         self._followed[ino] = until
-        if len(self._followed) > _FOLLOWED_MAX:
-            del self._followed[next(iter(self._followed))]
         return before if end < before <= until else end, until
 
     async def run(self) -> NoReturn:

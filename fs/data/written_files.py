@@ -7,6 +7,7 @@ would cost more than creating them does.
 from collections import OrderedDict
 from collections.abc import Callable
 
+from shoalfs.base.bounded_dict import BoundedDict
 from shoalfs.base.ids import InodeId
 from shoalfs.fs.base.interfaces import Stored
 from shoalfs.mds.messages import Inode
@@ -20,7 +21,7 @@ class WrittenFiles:
         self._bytes_max = bytes_max
         self._kept = kept
         self._files: OrderedDict[InodeId, tuple[int, bytes]] = OrderedDict()  # data version and bytes
-        self.chunks: OrderedDict[InodeId, tuple[Inode, Stored]] = OrderedDict()  # the chunks outlast the bytes
+        self.chunks = BoundedDict[InodeId, tuple[Inode, Stored]](self._files_max)  # the chunks outlast the bytes
         self._bytes = 0
         self.inodes = self._files.keys()
         self._unshared: set[InodeId] = set()  # the files that :meth:`take_unshared` has not returned
@@ -30,8 +31,6 @@ class WrittenFiles:
         """All bytes of a new file, and the chunk that has them."""
         if stored is not None:
             self.chunks[inode.ino] = inode, stored
-            if len(self.chunks) > self._files_max:
-                self.chunks.popitem(last=False)
         self._files[inode.ino] = inode.data_version, data
         self._unshared.add(inode.ino)
         self._count(len(data))

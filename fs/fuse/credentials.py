@@ -9,11 +9,11 @@ metadata service: the set-group-id bit of a new file, and a file that another mo
 """
 
 import re
-from collections import OrderedDict
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
+from shoalfs.base.bounded_dict import BoundedDict
 from shoalfs.fs.base.thread_state import off_loop
 from shoalfs.fs.fuse.processes import Processes
 from shoalfs.mds.messages import Credentials
@@ -52,7 +52,7 @@ class CredentialsCache:
         self.processes = Processes(clock)
         self._groups_of = groups_of
         self._clock = clock
-        self._known: OrderedDict[tuple[int, int, int], tuple[float, Credentials]] = OrderedDict()
+        self._known = BoundedDict[tuple[int, int, int], tuple[float, Credentials]](_ENTRIES_MAX)
         self._roots: dict[int, Credentials] = {}
 
     def cached(self, pid: int, uid: int, gid: int) -> Credentials | None:
@@ -78,7 +78,4 @@ class CredentialsCache:
             groups = ()  # the process has ended; uid and gid decide
         who = Credentials(uid, gid, groups, is_checked=True)
         self._known[key] = (now, who)
-        self._known.move_to_end(key)
-        if len(self._known) > _ENTRIES_MAX:
-            self._known.popitem(last=False)
         return who

@@ -10,6 +10,7 @@ from typing import Final
 
 import trio
 
+from shoalfs.base.bounded_dict import BoundedDict
 from shoalfs.base.ids import InodeId
 from shoalfs.fs.fuse.kernel_cache import KernelCache
 from shoalfs.fs.meta.core import Core
@@ -23,15 +24,15 @@ class ExactStats:
     def __init__(self, core: Core, kernel: KernelCache) -> None:
         self._core = core
         self._kernel = kernel
-        self._rows: dict[tuple[int, InodeId], tuple[int, float]] = {}  # its length and its end; the oldest first
+        self._rows = BoundedDict[tuple[int, InodeId], tuple[int, float]](
+            _ROWS_MAX
+        )  # its length and its end; the oldest first
 
     async def is_due(self, thread: int, directory: InodeId) -> bool:
         """Whether this GETATTR of a directory with claims has to wait for their commits."""
         count, ended_s = self._rows.pop((thread, directory), (0, -math.inf))
         count = count + 1 if trio.current_time() - ended_s < _PAUSE_S else 1
         self._rows[thread, directory] = count, trio.current_time()
-        if len(self._rows) > _ROWS_MAX:
-            del self._rows[next(iter(self._rows))]
         if count > IN_A_ROW_MAX or self._core.handles.native.is_in_long_run(thread):
             return False
         is_stat = await self._kernel.is_in_stat(thread)

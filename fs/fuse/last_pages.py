@@ -18,6 +18,7 @@ from typing import Final, NamedTuple
 
 import trio
 
+from shoalfs.base.bounded_dict import BoundedDict
 from shoalfs.base.ids import InodeId
 from shoalfs.fs.base.interfaces import ThreadState
 
@@ -47,7 +48,7 @@ class LastPages:
 
     def __init__(self, reads_of: Callable[[int, str], Awaitable[tuple[ThreadState, int] | None]]) -> None:
         self._reads_of = reads_of
-        self._readers: dict[int, Reader] = {}
+        self._readers = BoundedDict[int, Reader](THREADS_MAX)
 
     async def reader(self, thread: int, ino: InodeId) -> Reader | None:
         """Call this before the bytes are read. None: the thread waits for readahead, or is hidden from this process."""
@@ -58,10 +59,7 @@ class LastPages:
 
     def sent(self, reader: Reader) -> None:
         """The reader gets a page that is not full in this step."""
-        self._readers.pop(reader.thread, None)
         self._readers[reader.thread] = reader
-        if len(self._readers) > THREADS_MAX:
-            del self._readers[next(iter(self._readers))]
 
     async def wait(self, ino: InodeId) -> None:
         """Wait until the threads that have got the last page so far have copied from it.

@@ -6,7 +6,6 @@ a handover, because that is a hash of the boot, the pid and the start time.
 
 import os
 import re
-from collections import OrderedDict
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -14,6 +13,7 @@ from typing import Final, NamedTuple
 
 import xxhash
 
+from shoalfs.base.bounded_dict import BoundedDict
 from shoalfs.fs.base.thread_state import off_loop
 from shoalfs.fs.vfs.removals import Process
 
@@ -68,7 +68,7 @@ class Processes:
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
-        self._known = OrderedDict[int, tuple[float, Process]]()
+        self._known = BoundedDict[int, tuple[float, Process]](_ENTRIES_MAX)
 
     def cached(self, thread: int) -> Process | None:
         """The process, if it is known without a wait. None: use :meth:`of`."""
@@ -79,7 +79,4 @@ class Processes:
         if (process := self.cached(thread)) is None:
             process = await off_loop(lambda: read_process(thread))
             self._known[thread] = self._clock(), process
-            self._known.move_to_end(thread)
-            if len(self._known) > _ENTRIES_MAX:
-                self._known.popitem(last=False)
         return process

@@ -6,6 +6,7 @@ lately gone on to make the names that it found missing there; or, if it is new t
 
 from typing import Final
 
+from shoalfs.base.bounded_dict import BoundedDict
 from shoalfs.base.ids import InodeId
 
 _DIRECTORIES_MAX: Final = 4_096
@@ -15,7 +16,7 @@ _SCORE_MAX: Final = 2 * _MADE
 
 class EarlyClaims:
     def __init__(self) -> None:
-        self._scores: dict[InodeId, int] = {}
+        self._scores = BoundedDict[InodeId, int](_DIRECTORIES_MAX)
         self._overall = 0
 
     def is_wanted(self, directory: InodeId) -> bool:
@@ -32,5 +33,3 @@ class EarlyClaims:
     def _count(self, directory: InodeId, points: int) -> None:
         self._scores[directory] = min(max(self._scores.pop(directory, self._overall) + points, 0), _SCORE_MAX)
         self._overall = min(max(self._overall + points, 0), _SCORE_MAX)
-        if len(self._scores) > _DIRECTORIES_MAX:
-            del self._scores[next(iter(self._scores))]

@@ -13,6 +13,7 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
+from shoalfs.base.bounded_dict import BoundedDict
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import CLAIMS_MAX
 from shoalfs.mds.messages import Inode
@@ -44,7 +45,7 @@ class HeldClaims:
         self.held: OrderedDict[_Name, HeldClaim] = OrderedDict()  # the least recently changed first
         self.ended: dict[_Name, HeldClaim] = {}  # Invariant: no name is in both
         self.inodes: Counter[InodeId] = Counter()  # where held names lead; no zero entries
-        self.contested: OrderedDict[_Name, None] = OrderedDict()  # the last names that other clients have asked for
+        self.contested = BoundedDict[_Name, None](_CONTESTED_MAX)  # the last names that other clients have asked for
         self.on_added: Callable[[], None] = lambda: None
         self.before_end: Callable[[Sequence[_Name]], None] = lambda names: None  # may still move these names
         self.after_end: Callable[[Sequence[_Name]], None] = lambda names: None  # gets those that exist
@@ -98,9 +99,6 @@ class HeldClaims:
     def contest(self, name: _Name) -> None:
         """End the claim on a name that another client asks for."""
         self.contested[name] = None
-        self.contested.move_to_end(name)
-        if len(self.contested) > _CONTESTED_MAX:
-            self.contested.popitem(last=False)
         self.end((name,))
 
     def end(self, names: Iterable[_Name]) -> None:

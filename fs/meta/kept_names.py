@@ -18,6 +18,7 @@ inodes.
 from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 
+from shoalfs.base.bounded_dict import BoundedDict
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import CONTENDED_CHANGES_MAX, RECALLED_ENTRIES_MAX
 from shoalfs.fs.meta.expiring_names import RECENT_TICKS
@@ -50,12 +51,12 @@ class KeptNames:
     ) -> None:
         self._cache = cache
         self._handles = handles
-        self._listed: dict[InodeId, Mapping[bytes, InodeId]] = {}  # the oldest first
+        self._listed = BoundedDict[InodeId, Mapping[bytes, InodeId]](_LISTED_MAX)  # the oldest first
         self._is_in_kernel = is_in_kernel
         self._loaded_in = loaded_in
-        self._refusals: dict[InodeId, int] = {}  # since the names were last in use
+        self._refusals = BoundedDict[InodeId, int](_DIRECTORIES_MAX)  # since the names were last in use
         self._clock = clock
-        self._wanted_until_s: dict[InodeId, float] = {}  # the earliest first
+        self._wanted_until_s = BoundedDict[InodeId, float](_DIRECTORIES_MAX)  # the earliest first
 
     def is_wanted(self, directory: InodeId) -> bool:
         """Whether another mount has lately asked for the write lease of the directory."""
@@ -72,8 +73,6 @@ class KeptNames:
         """The mount has listed these entries unasked. Their inodes may be leased even if their names are not."""
         if 0 < len(entries) <= _NAMED_MAX:
             self._listed[directory] = entries
-            if len(self._listed) > _LISTED_MAX:
-                del self._listed[next(iter(self._listed))]
 
     def unused(self, directories: Iterable[InodeId]) -> dict[Name, InodeId]:
         """Return the names to give up in these directories, with their inodes."""
@@ -101,10 +100,7 @@ class KeptNames:
         for directory in directories:
             count = max(len(self._cache.names(directory)), self._loaded_in(directory))
             refusals = self._refusals.pop(directory, 0)
-            self._wanted_until_s.pop(directory, None)
             self._wanted_until_s[directory] = self._clock() + _WANTED_S
-            if len(self._wanted_until_s) > _DIRECTORIES_MAX:
-                del self._wanted_until_s[next(iter(self._wanted_until_s))]
             if self._is_in_kernel(directory):
                 yield directory
             # A writer that was refused asks again after so many changes.
@@ -114,5 +110,3 @@ class KeptNames:
 
     def _count(self, directory: InodeId, refusals: int) -> None:
         self._refusals[directory] = refusals
-        if len(self._refusals) > _DIRECTORIES_MAX:
-            del self._refusals[next(iter(self._refusals))]

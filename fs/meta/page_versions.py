@@ -5,9 +5,9 @@ still has the data version at which they were read or written. Commits of this m
 pages current; a commit of another client in between does not.
 """
 
-from collections import OrderedDict
 from typing import TYPE_CHECKING
 
+from shoalfs.base.bounded_dict import BoundedDict
 from shoalfs.base.ids import InodeId
 from shoalfs.mds.messages import Inode
 
@@ -21,8 +21,7 @@ class PageVersions:
     """The data version of the pages that the kernel may have of each inode."""
 
     def __init__(self, share: float = 1.0) -> None:
-        self._share = share  # the part of _ENTRIES_MAX that may be used
-        self._versions: OrderedDict[InodeId, int] = OrderedDict()
+        self._versions = BoundedDict[InodeId, int](_ENTRIES_MAX * share)
         self.versions: Mapping[InodeId, int] = self._versions
 
     def __contains__(self, ino: InodeId) -> bool:
@@ -35,9 +34,6 @@ class PageVersions:
     def valid_at(self, ino: InodeId, data_version: int) -> None:
         """The kernel's pages are of this version now."""
         self._versions[ino] = data_version
-        self._versions.move_to_end(ino)
-        if len(self._versions) > _ENTRIES_MAX * self._share:
-            self._versions.popitem(last=False)
 
     def spoiled(self, ino: InodeId) -> None:
         """Another client changed the file while it was open here: the pages are of different versions."""

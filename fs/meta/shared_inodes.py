@@ -17,6 +17,7 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
+from shoalfs.base.bounded_dict import BoundedDict
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.limits import CONTENDED_CHANGES_MAX, CONTENDED_READS_MAX, TIME_STEP_NS
 from shoalfs.base.tally import Counting, Tally
@@ -82,7 +83,7 @@ class SharedInodes:
         self._clock = clock
         self._offered: set[InodeId] = set()
         self._withheld: Counter[InodeId] = Counter()  # no zero entries
-        self._hints: dict[InodeId, bool] = {}  # each with whether its new subdirectories are shared, too
+        self._hints = BoundedDict[InodeId, bool](_COUNT_MAX)  # each with whether its new subdirectories are shared, too
         self._leased: dict[InodeId, _Leased] = {}
         self.changing = Tally[_Name]()  # the names, also WHOLE_FILE, that mutations of this mount are changing
         self._times: dict[InodeId, Times] = {}  # they outlast the leases, as uncommitted changes do
@@ -96,8 +97,6 @@ class SharedInodes:
             return
         known = self._hints.get(directory, False)
         self._hints[directory] = known if shares_subdirectories is None else shares_subdirectories
-        if len(self._hints) > _COUNT_MAX:
-            del self._hints[next(iter(self._hints))]
 
     def shares_subdirectories(self, directory: InodeId) -> bool:
         return self._hints.get(directory, False)

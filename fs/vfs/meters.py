@@ -5,13 +5,14 @@ back (`fs/fuse/job_load.py`). Without a leader the last shares stay.
 """
 
 import logging
-from collections import OrderedDict, defaultdict
+from collections import defaultdict
 from collections.abc import Callable
 from functools import partial
 from typing import Final
 
 import trio
 
+from shoalfs.base.bounded_dict import BoundedDict
 from shoalfs.base.errors import ShoalError
 from shoalfs.base.ids import NO_SESSION
 from shoalfs.base.job_names import OTHERS, all_of_user, client_of
@@ -72,7 +73,7 @@ class Meter:
 
     def __init__(self, meters: Meters, job: str, uid: int) -> None:
         self._meters, self.job, self.uid = meters, job, uid
-        self._prepaid = OrderedDict[int, int]()  # bytes by inode; the oldest first
+        self._prepaid = BoundedDict[int, int](_PREPAID_FILES_MAX)  # bytes by inode; the oldest first
         self.is_muted = False  # its calls are made for other jobs, and count for those
         self.calls = self.changes = self.read_bytes = self.written_bytes = 0
         self.waited_s = 0.0
@@ -110,8 +111,6 @@ class Meter:
     def note_prepaid(self, ino: int, size_bytes: int) -> None:
         """The next reads of the file are counted already, up to this many bytes."""
         self._prepaid[ino] = size_bytes
-        if len(self._prepaid) > _PREPAID_FILES_MAX:
-            self._prepaid.popitem(last=False)
 
     def unpaid(self, ino: int, read_bytes: int) -> int:
         """How much of this read is still to be counted."""

@@ -9,12 +9,12 @@ The kernel has one owner for each inode. If it refuses a read or a write, it ask
 caller. For chmod(2) and the like it does not. So other callers are shown the outsider that has used the inode last.
 """
 
-from collections import OrderedDict
 from collections.abc import Callable
 from typing import Final
 
 from msgspec.structs import replace
 
+from shoalfs.base.bounded_dict import BoundedDict
 from shoalfs.base.ids import InodeId
 from shoalfs.fs.native.interface import OUTSIDERS_MAX, Shown
 from shoalfs.mds.client.id_mapping import IdMapping
@@ -34,7 +34,7 @@ class Outsiders:
     def __init__(self, ids: IdMapping, on_seen: Callable[[tuple[int, ...]], None]) -> None:
         self._on_seen = on_seen
         self._ids = ids
-        self._owners: OrderedDict[InodeId, int] = OrderedDict()
+        self._owners = BoundedDict[InodeId, int](_INODES_MAX)
         self._seen: tuple[int, ...] = ()
         self._seen_under: tuple[int, ...] | None = None  # serials of grants
 
@@ -55,9 +55,6 @@ class Outsiders:
 
     def _remember(self, ino: InodeId, uid: int) -> None:
         self._owners[ino] = uid
-        self._owners.move_to_end(ino)
-        if len(self._owners) > _INODES_MAX:
-            self._owners.popitem(last=False)
         seen = self._seen if self._seen_under == self._ids.serials else ()
         if uid not in seen and self._ids.is_outsider_everywhere(uid):
             seen = (uid, *seen[: OUTSIDERS_MAX - 1])

@@ -7,11 +7,12 @@ it has used several subdirectories. So does the first missing name in a director
 """
 
 import math
-from collections import OrderedDict, deque
+from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final
 
+from shoalfs.base.bounded_dict import BoundedDict
 from shoalfs.base.ids import InodeId
 from shoalfs.mds.messages import Inode
 
@@ -146,9 +147,10 @@ class ScanMisses:
     def __init__(self, cached: Callable[[InodeId], Inode | None], first_misses: int, share: float) -> None:
         self._cached = cached
         self._first_misses = first_misses
-        self._directories_max = _DIRECTORIES_MAX * share
-        self._directories: OrderedDict[InodeId, Directory] = OrderedDict()  # the one that missed last at the end
-        self._trees: OrderedDict[InodeId, Tree] = OrderedDict()
+        self._directories = BoundedDict[InodeId, Directory](
+            _DIRECTORIES_MAX * share
+        )  # the one that missed last at the end
+        self._trees = BoundedDict[InodeId, Tree](_TREES_MAX)
         self.find = self._directories.get
 
     def directory(self, ino: InodeId, now_s: float) -> Directory:
@@ -157,8 +159,6 @@ class ScanMisses:
         if found is None or (now_s - found.missed_s > _FORGET_S and not (found.cookie or found.is_loading)):
             found = Directory(self._first_misses, now_s)
         self._directories[ino], found.missed_s = found, now_s
-        if len(self._directories) > self._directories_max:
-            self._directories.popitem(last=False)
         return found
 
     def tree(self, below: Inode, now_s: float, entries: int = ENTRIES_PER_MISS) -> Tree | None:
@@ -171,8 +171,6 @@ class ScanMisses:
             if tree is None or now_s - tree.missed_s > _FORGET_S:
                 tree = Tree(deque([(top, 0)]), now_s)
             self._trees[top.ino], tree.missed_s = tree, now_s
-            if len(self._trees) > _TREES_MAX:
-                self._trees.popitem(last=False)
             if len(tree.branches) < _BRANCHES:
                 tree.branches.add(below.ino)
             if len(tree.branches) == _BRANCHES and tree.left:

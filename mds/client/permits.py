@@ -1,10 +1,10 @@
 """Permits: the tokens that the leader gives a restricted client, which presents them to chunkservers. Pure."""
 
 from bisect import bisect_right, insort
-from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from shoalfs.base.bounded_dict import BoundedDict
 from shoalfs.base.ids import ChunkId, chunk_sequence
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages.grants import PermittedChunks
@@ -18,7 +18,7 @@ class Permits:
     def __init__(self, on_first: Callable[[], None] = lambda: None) -> None:
         self.has_any = False
         self._on_first = on_first  # is called before the first permit is kept
-        self._of_chunks: OrderedDict[ChunkId, bytes] = OrderedDict()  # the one that came last at the end
+        self._of_chunks = BoundedDict[ChunkId, bytes](PERMITS_KEPT_MAX)  # the one that came last at the end
         self._of_ranges: list[tuple[int, int, bytes]] = []  # first and end of reserved sequence numbers, in order
 
     def learn(self, reply: object) -> None:
@@ -53,6 +53,3 @@ class Permits:
         for extent, permit in zip(extents, permits, strict=False):
             self._note_one()
             self._of_chunks[extent.chunk] = permit
-            self._of_chunks.move_to_end(extent.chunk)
-        while len(self._of_chunks) > PERMITS_KEPT_MAX:
-            self._of_chunks.popitem(last=False)

@@ -14,6 +14,7 @@ from typing import Any, Final
 
 import msgspec
 
+from shoalfs.base.bounded_dict import BoundedDict
 from shoalfs.base.ids import PgId, TargetId
 from shoalfs.mds.cluster import map_store
 from shoalfs.mds.cluster.map_index import MapIndex
@@ -49,7 +50,7 @@ class MapCache:
         self._unread: set[bytes] = set()  # written since the index was last updated
         self._index: MapIndex | None = None
         self._settings: dict[Callable[[ReadTxn], Any], Any] = {}
-        self._updates: dict[int, msgspec.Raw] = {}  # from some epochs to that of the index
+        self._updates = BoundedDict[int, msgspec.Raw](_UPDATES_KEPT_MAX)  # from some epochs to that of the index
         self._changed_in: dict[bytes, int] = {}  # the epoch in which each row was written last, the oldest first
         with store.read() as txn:
             self._complete_from = map_store.load_epoch(txn)  # since then all changes are noted, and no row was removed
@@ -98,7 +99,8 @@ class MapCache:
     def index(self, txn: ReadTxn) -> MapIndex:
         """The present map, including changes of the transaction that is open."""
         if self._index is None:
-            self._index, self._updates = MapIndex(map_store.load_map(txn)), {}
+            self._index = MapIndex(map_store.load_map(txn))
+            self._updates.clear()
         elif self._unread:
             # First, because a transaction that keeps rows in memory writes them when a range is read.
             pools = dict.fromkeys(self._index.pools) | {pool.id: pool for pool in map_store.load_pools(txn)}
@@ -106,7 +108,7 @@ class MapCache:
             targets = {TargetId(n): records.TARGET.load(txn, key) for n, key in _numbered(written, _TARGET)}
             groups = {PgId(n): records.GROUP.load(txn, key) for n, key in _numbered(written, _GROUP)}
             self._index = self._index.changed(map_store.load_epoch(txn), pools, targets, groups)
-            self._updates = {}
+            self._updates.clear()
         self._unread.clear()
         return self._index
 
@@ -126,8 +128,6 @@ class MapCache:
             return None
         # Mounts ask in turns, so those that ask at the same time know the same few epochs.
         if known not in self._updates:
-            if len(self._updates) >= _UPDATES_KEPT_MAX:
-                del self._updates[next(iter(self._updates))]
             self._updates[known] = msgspec.Raw(msgspec.msgpack.encode(self._changes(index, known)))
         return self._updates[known]
 

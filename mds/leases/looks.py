@@ -13,6 +13,7 @@ from typing import Any, Final
 import trio
 from msgspec.structs import replace
 
+from shoalfs.base.bounded_dict import BoundedDict
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.mds import messages as m
 from shoalfs.mds.leases.claims import Claims
@@ -32,7 +33,9 @@ class Looks:
     def __init__(self, leases: Leases) -> None:
         self._leases = leases
         self._for_claims: dict[tuple[InodeId, bytes], trio.Event] = {}  # in progress
-        self._left: dict[InodeId, tuple[int, int]] = {}  # looks, and the entries of the directory at the last one
+        self._left = BoundedDict[InodeId, tuple[int, int]](
+            _DIRECTORIES_MAX
+        )  # looks, and the entries of the directory at the last one
 
     def recalled(self, directory: InodeId) -> None:
         self._left.pop(directory, None)
@@ -94,8 +97,6 @@ class Looks:
             return None
         (left, before), entries = self._left.pop(directory, (_FREE, 0)), seen.directory.size_bytes
         self._left[directory] = min(left + abs(entries - before), _SAVED_MAX) - 1, entries
-        if len(self._left) > _DIRECTORIES_MAX:
-            del self._left[next(iter(self._left))]
         if seen.released:  # it has committed a file for this reader
             conflicts.add(directory, holder)
         return seen

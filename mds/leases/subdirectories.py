@@ -5,11 +5,11 @@ meet in all of these. They would have left each one before its own conflicts mad
 turns in some subdirectories, the next ones are shared from the start, and new ones from their commit.
 """
 
-from collections import OrderedDict
 from typing import Final
 
 from msgspec import Struct
 
+from shoalfs.base.bounded_dict import BoundedDict
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.mds.messages import Inode
 
@@ -28,7 +28,7 @@ class _Parent(Struct):
 
 class Subdirectories:
     def __init__(self) -> None:
-        self._parents = OrderedDict[InodeId, _Parent]()
+        self._parents = BoundedDict[InodeId, _Parent](_PARENTS_MAX)
 
     def took_turn(self, subdirectory: Inode, session: SessionId, now_ns: int, *, is_newest: bool) -> None:
         """Note that the session writes in a subdirectory after another.
@@ -43,8 +43,6 @@ class Subdirectories:
             known.guesses = _GUESSES_MAX
         known.in_newest = min(known.in_newest + 2, _IN_NEWEST_MAX) if is_newest else max(known.in_newest - 1, 0)
         known.taker, known.subdirectory, known.at_ns = session, subdirectory.ino, now_ns
-        if len(self._parents) > _PARENTS_MAX:
-            self._parents.popitem(last=False)
 
     def meet_in_newest(self, parent: InodeId) -> bool:
         """Whether the writers all go on to each new subdirectory, as ranks do, and do not only spread over them."""

@@ -1,6 +1,5 @@
 """Which session has waited for which, for a lock or a lease. Pure: the caller passes the clock."""
 
-from collections import OrderedDict
 from collections.abc import Callable, Collection
 from contextlib import AbstractContextManager
 from itertools import islice
@@ -8,6 +7,7 @@ from typing import Final
 
 from msgspec import Struct
 
+from shoalfs.base.bounded_dict import BoundedDict
 from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.mds.messages.insight import HOLDUPS_KEPT_MS, Holdup
 
@@ -54,7 +54,9 @@ class Holdups:
         self._now_ms = now_ms
         self._on_end = on_end
         self._waiting: dict[Waiting, None] = {}  # the oldest first
-        self._ended = OrderedDict[_Key, tuple[int, Holdup | None]]()  # with the end of the last wait, in that order
+        self._ended = BoundedDict[_Key, tuple[int, Holdup | None]](
+            PAIRS_MAX
+        )  # with the end of the last wait, in that order
 
     def begin(self, waiter: SessionId, holders: Collection[SessionId], cause: str, ino: InodeId) -> Waiting:
         wait = Waiting(waiter, holders, cause, ino, self._now_ms())
@@ -69,8 +71,6 @@ class Holdups:
         at_ms, before = self._ended.pop(key, (0, None))
         before = before if now_ms - at_ms < HOLDUPS_KEPT_MS else None
         self._ended[key] = now_ms, wait.added_to(before, holder, now_ms, is_waiting=False)
-        if len(self._ended) > PAIRS_MAX:
-            self._ended.popitem(last=False)
 
     def waiting(self, waiter: SessionId, holder: SessionId, cause: str, ino: InodeId) -> AbstractContextManager[None]:
         """Count the time in a ``with`` block as a wait of one session for another."""

@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from shoalfs.base.bounded_dict import BoundedDict
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.base.limits import TRASH_DEPTH_MAX, TRASH_LIST_MAX
@@ -54,15 +55,13 @@ class Searches:
     """
 
     def __init__(self) -> None:
-        self._read_up_to: dict[tuple[int, InodeId, int, Position], Position] = {}  # the oldest first
+        self._read_up_to = BoundedDict[tuple[int, InodeId, int, Position], Position](_SEARCHES_MAX)  # the oldest first
 
     def take(self, request: ListOwnTrash, named: Position) -> Position:
         return self._read_up_to.pop((request.who.uid, request.ino, request.query.search, named), named)
 
     def keep(self, request: ListOwnTrash, named: Position, read: Position) -> None:
         self._read_up_to[request.who.uid, request.ino, request.query.search, named] = read
-        if len(self._read_up_to) > _SEARCHES_MAX:
-            del self._read_up_to[next(iter(self._read_up_to))]
 
 
 def due(txn: ReadTxn, now_ns: int, count: int) -> tuple[InodeId, ...]:

@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from itertools import groupby
 from typing import Final, NamedTuple
 
+from shoalfs.base.bounded_dict import BoundedDict
 from shoalfs.mds.raft.journal import Entry, Journal
 
 PIECES_LOADED_MAX: Final = 4  # two members at different places, and the next piece of each
@@ -40,7 +41,7 @@ class Backlog:
     def __init__(self, journal: Journal) -> None:
         self._journal = journal
         self._pieces: list[EntryRun] = []
-        self._loaded: dict[EntryRun, list[Entry]] = {}  # the oldest first
+        self._loaded = BoundedDict[EntryRun, list[Entry]](PIECES_LOADED_MAX)  # the oldest first
         self._wanted: dict[EntryRun, None] = {}
         self.wanted = self._wanted.keys()
         self.size_bytes = 0
@@ -80,8 +81,6 @@ class Backlog:
         self._wanted.pop(piece, None)
         if self._pieces and piece.after >= self._pieces[0].after:
             self._loaded[piece] = entries
-            if len(self._loaded) > PIECES_LOADED_MAX:
-                del self._loaded[next(iter(self._loaded))]
 
     def unsaved(self, everywhere: int, through: int) -> tuple[int, list[Entry]]:
         """The entries to `add` before the journal drops those up to ``through``, and the term before them. All members

@@ -10,6 +10,7 @@ from typing import Final
 
 import msgspec
 
+from shoalfs.base.bounded_dict import BoundedDict
 from shoalfs.base.ids import NO_SESSION, InodeId, SessionId
 from shoalfs.base.limits import MIB
 from shoalfs.mds import messages as m
@@ -112,7 +113,9 @@ class Candidate:
 class Candidates:
     def __init__(self) -> None:
         self._files: dict[InodeId, Candidate] = {}
-        self._seen: dict[InodeId, int] = {}  # a hash of all that mattered when the census last made the file due
+        self._seen = BoundedDict[InodeId, int](
+            SEEN_MAX
+        )  # a hash of all that mattered when the census last made the file due
 
     def applied(self, request: m.Mutate, outcomes: Sequence[m.Outcome], now_ms: int) -> None:
         for command, outcome in zip(request.commands, outcomes, strict=True):
@@ -137,10 +140,7 @@ class Candidates:
 
     def add_unless_seen(self, ino: InodeId, mark: int, now_ms: int) -> None:
         if self._seen.get(ino) != mark and self.add(ino, now_ms) is not None:
-            self._seen.pop(ino, None)
             self._seen[ino] = mark
-            if len(self._seen) > SEEN_MAX:
-                del self._seen[next(iter(self._seen))]
 
     def all_again(self) -> None:
         self._seen.clear()

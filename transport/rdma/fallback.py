@@ -6,6 +6,7 @@ more, every new connection would break.
 
 from typing import Final
 
+from shoalfs.base.bounded_dict import BoundedDict
 from shoalfs.base.limits import CONNECTIONS_MAX
 
 RDMA_REST_MS: Final = 60_000  # "auto" uses TCP for a place for this long after verbs to it failed
@@ -18,7 +19,7 @@ class Rests:
     ends first is removed first."""
 
     def __init__(self) -> None:
-        self._until: dict[str, tuple[float, str]] = {}  # in the order of their ends
+        self._until = BoundedDict[str, tuple[float, str]](CONNECTIONS_MAX)  # in the order of their ends
         self.had_verbs: set[str] = set()
 
     def note_verbs(self, place: str) -> None:
@@ -29,9 +30,6 @@ class Rests:
 
     def begin(self, place: str, reason: str, now: float) -> None:
         """Use TCP for ``place`` from now on, for RDMA_REST_MS."""
-        self._until.pop(place, None)
-        while len(self._until) >= CONNECTIONS_MAX:
-            del self._until[next(iter(self._until))]
         self._until[place] = (now + _REST_S, reason)
 
     def reason(self, place: str, now: float) -> str:

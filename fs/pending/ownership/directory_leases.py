@@ -22,6 +22,7 @@ from typing import Final
 
 import trio
 
+from shoalfs.base.bounded_dict import BoundedDict
 from shoalfs.base.errors import ShoalError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import LEASED_ENTRIES_MAX, RECALLED_ENTRIES_MAX
@@ -83,10 +84,12 @@ class DirectoryLeases:
         self._on_leased = on_leased  # :meth:`NativeCreates.grant`
         self._on_requested = on_requested  # :meth:`SiblingLeases.requested`
         self._commits = commits
-        self._candidates: OrderedDict[InodeId, _Candidate] = OrderedDict()
+        self._candidates = BoundedDict[InodeId, _Candidate](DIRECTORIES_WRITTEN_MAX)
         # The time of the last create in each leased directory, the longest ago first.
         self._own: OrderedDict[InodeId, float] = OrderedDict()
-        self._left: OrderedDict[InodeId, float] = OrderedDict()  # the same for the last that were released as idle
+        self._left = BoundedDict[InodeId, float](
+            DIRECTORIES_WRITTEN_MAX
+        )  # the same for the last that were released as idle
         self._round_s = 0.0  # the longest time in which a program has come back to one of these
         self._offered: set[InodeId] = set()  # to the extension since the last check; that copies all their names
         self._doubtful: set[InodeId] = set()  # leased directories whose lease or names may be gone
@@ -96,15 +99,13 @@ class DirectoryLeases:
         # One task at a time requests a lease, and no other releases it meanwhile.
         self._asking: dict[InodeId, trio.Event] = {}
         self.owned = self._own.keys(), self._asking.keys()  # the directories for which :meth:`owns` holds
-        self._new: OrderedDict[InodeId, None] = OrderedDict()
+        self._new = BoundedDict[InodeId, None](_NEW_MAX)
         self._last_creates: deque[float] = deque(maxlen=_MADE)  # when the last files were created, anywhere
         self._work = trio.Event()
 
     def made_directory(self, directory: InodeId) -> None:
         """This mount has made the directory."""
         self._new[directory] = None
-        if len(self._new) > _NEW_MAX:
-            self._new.popitem(last=False)
 
     async def ask_first(self, directory: InodeId) -> bool:
         """A file is about to be created in the directory: an eager mount gets its lease first, if it is small. Returns
@@ -268,9 +269,6 @@ class DirectoryLeases:
 
     def _count_again(self, directory: InodeId, not_before: float, *, is_new: bool = False) -> _Candidate:
         candidate = self._candidates[directory] = _Candidate(0, trio.current_time(), not_before, is_new)
-        self._candidates.move_to_end(directory)
-        if len(self._candidates) > DIRECTORIES_WRITTEN_MAX:
-            self._candidates.popitem(last=False)
         return candidate
 
     async def run(self) -> None:
@@ -355,8 +353,6 @@ class DirectoryLeases:
         since_s = trio.current_time() - max(_IDLE_S, 2 * self._round_s)
         idle = dict(takewhile(lambda used: used[1] < since_s, self._own.items()))
         self._left.update(idle)
-        while len(self._left) > DIRECTORIES_WRITTEN_MAX:
-            self._left.popitem(last=False)
         self._doubtful = {one for one in self._doubtful if one in self._own and not self._is_usable(one)}
         for directory in (*idle, *self._doubtful.difference(idle)):
             if directory in self._own and directory not in self._asking:

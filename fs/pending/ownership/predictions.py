@@ -1,10 +1,11 @@
 """Predicts which write leases programs need next, so that one request gets many. Pure."""
 
 import math
-from collections import OrderedDict, deque
+from collections import deque
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
+from shoalfs.base.bounded_dict import BoundedDict
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import RANGE_AHEAD_BYTES_MAX, RANGE_REPEATS_MAX
 
@@ -61,7 +62,7 @@ class RemovedTrees:
     """
 
     def __init__(self) -> None:
-        self._tops: OrderedDict[InodeId, InodeId] = OrderedDict()  # each listed directory's tree, the oldest first
+        self._tops = BoundedDict[InodeId, InodeId](_KNOWN_MAX)  # each listed directory's tree, the oldest first
         self._waiting: deque[InodeId] = deque(maxlen=_WAITING_MAX)  # the directories that were not predicted yet
         self._listed_s = self._removed_s = -math.inf
         self._top: InodeId | None = None  # the top of the tree that is being removed
@@ -77,8 +78,6 @@ class RemovedTrees:
         if parent in tops:
             tops.move_to_end(parent)
         tops[directory] = top = tops.get(parent, directory)
-        if len(tops) > _KNOWN_MAX:
-            tops.popitem(last=False)
         self._waiting.append(directory)
         return top == self._top
 

@@ -18,6 +18,7 @@ from urllib.parse import unquote_to_bytes
 import trio
 import xxhash
 
+from shoalfs.base.bounded_dict import BoundedDict
 from shoalfs.base.errors import ShoalError, UserError
 from shoalfs.base.ids import InodeId
 from shoalfs.cli.ui import view
@@ -87,7 +88,7 @@ class Site:
         self._access = access
         self._watch = watch
         self._browsing = browsing
-        self._shared: dict[tuple[str, str], _Shared] = {}
+        self._shared = BoundedDict[tuple[str, str], _Shared](_SHARED_MAX)
         self._files = {
             str(path.relative_to(_STATIC)): _response(HTTPStatus.OK, path.read_bytes(), _TYPES[path.suffix])
             for path in _STATIC.rglob("*")
@@ -146,8 +147,6 @@ class Site:
 
     async def _ask_once(self, key: tuple[str, str], ask: Callable[[], Awaitable[object]]) -> bytes:
         shared = self._shared[key] = self._shared.pop(key, _Shared())
-        if len(self._shared) > _SHARED_MAX:
-            del self._shared[next(iter(self._shared))]
         async with shared.asking:
             if trio.current_time() > shared.at_s + _SHARED_S:
                 shared.body = view.encode(await ask())

@@ -5,10 +5,10 @@ has the version it was read with, which the lease on the inode confirms without 
 """
 
 import errno
-from collections import OrderedDict
 from collections.abc import Sequence
 from typing import Final
 
+from shoalfs.base.bounded_dict import BoundedDict
 from shoalfs.client.client import AsyncClient
 from shoalfs.client.file import AsyncFile
 from shoalfs.client.status import FileStatus
@@ -40,7 +40,7 @@ class Objects:
     """
 
     def __init__(self) -> None:
-        self._kept: OrderedDict[int, tuple[int, Record]] = OrderedDict()  # by inode, with its version
+        self._kept = BoundedDict[int, tuple[int, Record]](_KEPT_MAX)  # by inode, with its version
 
     # --- finding -----------------------------------------------------------------------------------------------------
 
@@ -138,9 +138,6 @@ class Objects:
     def keep(self, status: FileStatus, kept: Record) -> None:
         if status.xattr_bytes:
             self._kept[status.ino] = (status.version, kept)
-            self._kept.move_to_end(status.ino)
-            if len(self._kept) > _KEPT_MAX:
-                self._kept.popitem(last=False)
 
     async def store(self, files: AsyncClient, path: bytes, new: Record) -> None:
         """Replace the record of the file with this path. Raises OSError."""
