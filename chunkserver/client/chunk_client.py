@@ -120,7 +120,7 @@ class ChunkClient:
         self._permits = permits or Permits()
         self._network = network
         self._put_bytes_max: dict[TargetId, int] = {}  # of a PUT_MANY, from the last reply
-        self._hash_lists = BoundedDict[bytes, bytes](_HASH_LISTS_MAX)  # of large chunks; the least recently used first
+        self._hash_lists = BoundedDict[bytes, bytes](_HASH_LISTS_MAX)  # of large chunks
         self._batcher = PutBatcher(self._put_many)
 
     @property

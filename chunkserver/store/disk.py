@@ -17,6 +17,7 @@ from contextlib import contextmanager
 from typing import Final, NamedTuple, Protocol
 
 from shoalfs.base.buffers import Buffer
+from shoalfs.base.libc import libc
 from shoalfs.base.limits import DISK_RESERVE_BYTES, DISK_RESERVE_SHARE, TARGET_FULL_PERCENT
 from shoalfs.chunkserver.store.direct_io import in_pages
 from shoalfs.chunkserver.store.faults import SyncFailed
@@ -135,9 +136,8 @@ class RealDisk:
     """Disk over the operating system."""
 
     def __init__(self) -> None:
-        libc = ctypes.CDLL(None, use_errno=True)
-        self._statfs = libc.statfs
-        self._fallocate = libc.fallocate
+        self._statfs = libc["statfs"]
+        self._fallocate = libc["fallocate"]
         self._fallocate.argtypes = [ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64]
         self._fallocate.restype = ctypes.c_int
 

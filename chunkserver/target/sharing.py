@@ -24,7 +24,7 @@ class Sharing:
     def __init__(self, store: ChunkStore, in_thread: Callable[..., Awaitable[Any]]) -> None:
         self._store = store
         self._in_thread = in_thread
-        self._located = BoundedDict[ChunkId, None](LOCATED_KEPT_MAX)  # least recently first
+        self._located = BoundedDict[ChunkId, None](LOCATED_KEPT_MAX)
 
     async def locate(self, chunks: Sequence[ChunkId]) -> tuple[Location | None, ...]:
         rows = {chunk: row for chunk in chunks if (row := self._store.reader.known_row(chunk)) is not None}

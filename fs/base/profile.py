@@ -15,6 +15,8 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from shoalfs.base.bounded_dict import BoundedDict
+
 ATTRIBUTE: Final = b"system.shoal.profile."
 JOB: Final = ATTRIBUTE + b"job."
 LAST: Final = b".last"

@@ -63,10 +63,9 @@ class AccountCredits:
     def __init__(self, budget: DirtyThrottle) -> None:
         self.ended = 0
         self._budget = budget
-        self._credits = BoundedDict[m.Account, TimedCredit](_ACCOUNTS_MAX)  # the oldest first
-        self._trees = BoundedDict[InodeId, tuple[InodeId | None, float]](
-            _ACCOUNTS_MAX
-        )  # of directories, and until when; likewise
+        self._credits = BoundedDict[m.Account, TimedCredit](_ACCOUNTS_MAX)
+        # The quota tree of each directory, and until when that holds.
+        self._trees = BoundedDict[InodeId, tuple[InodeId | None, float]](_ACCOUNTS_MAX)
         self._moved_bytes = self._moved_files = self._queued_bytes = 0
         self._queued: deque[tuple[int, int]] = deque()  # each uncommitted move: its number in the queue, and its size
 

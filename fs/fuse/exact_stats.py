@@ -24,9 +24,8 @@ class ExactStats:
     def __init__(self, core: Core, kernel: KernelCache) -> None:
         self._core = core
         self._kernel = kernel
-        self._rows = BoundedDict[tuple[int, InodeId], tuple[int, float]](
-            _ROWS_MAX
-        )  # its length and its end; the oldest first
+        # The length and the end of each row.
+        self._rows = BoundedDict[tuple[int, InodeId], tuple[int, float]](_ROWS_MAX)
 
     async def is_due(self, thread: int, directory: InodeId) -> bool:
         """Whether this GETATTR of a directory with claims has to wait for their commits."""

@@ -3,12 +3,11 @@
 from collections.abc import Callable
 from typing import Final
 
+from shoalfs.base.bounded_dict import BoundedDict
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import CONTENDED_CHANGES_MAX
 
 _FILES_MAX: Final = 4_096
-
-_Until = dict[InodeId, tuple[float, int]]  # a time, and a number of writes
 
 
 class ContendedFiles:
@@ -16,7 +15,7 @@ class ContendedFiles:
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
-        self._until = _Until()
+        self._until = BoundedDict[InodeId, tuple[float, int]](_FILES_MAX)  # a time, and a number of writes
 
     def __contains__(self, ino: InodeId) -> bool:
         return ino in self._until and self._clock() < self._until[ino][0]
@@ -35,8 +34,6 @@ class ContendedFiles:
     def add(self, ino: InodeId, for_ms: int) -> None:
         self.discard(ino)
         self._until[ino] = self._clock() + for_ms / 1000, CONTENDED_CHANGES_MAX
-        if len(self._until) > _FILES_MAX:
-            del self._until[next(iter(self._until))]
 
     def discard(self, ino: InodeId) -> None:
         self._until.pop(ino, None)

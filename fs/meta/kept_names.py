@@ -51,12 +51,12 @@ class KeptNames:
     ) -> None:
         self._cache = cache
         self._handles = handles
-        self._listed = BoundedDict[InodeId, Mapping[bytes, InodeId]](_LISTED_MAX)  # the oldest first
+        self._listed = BoundedDict[InodeId, Mapping[bytes, InodeId]](_LISTED_MAX)
         self._is_in_kernel = is_in_kernel
         self._loaded_in = loaded_in
         self._refusals = BoundedDict[InodeId, int](_DIRECTORIES_MAX)  # since the names were last in use
         self._clock = clock
-        self._wanted_until_s = BoundedDict[InodeId, float](_DIRECTORIES_MAX)  # the earliest first
+        self._wanted_until_s = BoundedDict[InodeId, float](_DIRECTORIES_MAX)
 
     def is_wanted(self, directory: InodeId) -> bool:
         """Whether another mount has lately asked for the write lease of the directory."""

@@ -73,7 +73,7 @@ class Meter:
 
     def __init__(self, meters: Meters, job: str, uid: int) -> None:
         self._meters, self.job, self.uid = meters, job, uid
-        self._prepaid = BoundedDict[int, int](_PREPAID_FILES_MAX)  # bytes by inode; the oldest first
+        self._prepaid = BoundedDict[int, int](_PREPAID_FILES_MAX)  # bytes by inode
         self.is_muted = False  # its calls are made for other jobs, and count for those
         self.calls = self.changes = self.read_bytes = self.written_bytes = 0
         self.waited_s = 0.0

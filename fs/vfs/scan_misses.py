@@ -147,9 +147,7 @@ class ScanMisses:
     def __init__(self, cached: Callable[[InodeId], Inode | None], first_misses: int, share: float) -> None:
         self._cached = cached
         self._first_misses = first_misses
-        self._directories = BoundedDict[InodeId, Directory](
-            _DIRECTORIES_MAX * share
-        )  # the one that missed last at the end
+        self._directories = BoundedDict[InodeId, Directory](_DIRECTORIES_MAX * share)
         self._trees = BoundedDict[InodeId, Tree](_TREES_MAX)
         self.find = self._directories.get
 

@@ -18,7 +18,7 @@ class Permits:
     def __init__(self, on_first: Callable[[], None] = lambda: None) -> None:
         self.has_any = False
         self._on_first = on_first  # is called before the first permit is kept
-        self._of_chunks = BoundedDict[ChunkId, bytes](PERMITS_KEPT_MAX)  # the one that came last at the end
+        self._of_chunks = BoundedDict[ChunkId, bytes](PERMITS_KEPT_MAX)
         self._of_ranges: list[tuple[int, int, bytes]] = []  # first and end of reserved sequence numbers, in order
 
     def learn(self, reply: object) -> None:

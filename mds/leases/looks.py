@@ -33,9 +33,8 @@ class Looks:
     def __init__(self, leases: Leases) -> None:
         self._leases = leases
         self._for_claims: dict[tuple[InodeId, bytes], trio.Event] = {}  # in progress
-        self._left = BoundedDict[InodeId, tuple[int, int]](
-            _DIRECTORIES_MAX
-        )  # looks, and the entries of the directory at the last one
+        # The looks that each directory has left, and its entries at the last one.
+        self._left = BoundedDict[InodeId, tuple[int, int]](_DIRECTORIES_MAX)
 
     def recalled(self, directory: InodeId) -> None:
         self._left.pop(directory, None)

@@ -54,9 +54,8 @@ class Holdups:
         self._now_ms = now_ms
         self._on_end = on_end
         self._waiting: dict[Waiting, None] = {}  # the oldest first
-        self._ended = BoundedDict[_Key, tuple[int, Holdup | None]](
-            PAIRS_MAX
-        )  # with the end of the last wait, in that order
+        # Each with the end of its last wait.
+        self._ended = BoundedDict[_Key, tuple[int, Holdup | None]](PAIRS_MAX)
 
     def begin(self, waiter: SessionId, holders: Collection[SessionId], cause: str, ino: InodeId) -> Waiting:
         wait = Waiting(waiter, holders, cause, ino, self._now_ms())

@@ -55,7 +55,7 @@ class Searches:
     """
 
     def __init__(self) -> None:
-        self._read_up_to = BoundedDict[tuple[int, InodeId, int, Position], Position](_SEARCHES_MAX)  # the oldest first
+        self._read_up_to = BoundedDict[tuple[int, InodeId, int, Position], Position](_SEARCHES_MAX)
 
     def take(self, request: ListOwnTrash, named: Position) -> Position:
         return self._read_up_to.pop((request.who.uid, request.ino, request.query.search, named), named)

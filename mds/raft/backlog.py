@@ -41,7 +41,7 @@ class Backlog:
     def __init__(self, journal: Journal) -> None:
         self._journal = journal
         self._pieces: list[EntryRun] = []
-        self._loaded = BoundedDict[EntryRun, list[Entry]](PIECES_LOADED_MAX)  # the oldest first
+        self._loaded = BoundedDict[EntryRun, list[Entry]](PIECES_LOADED_MAX)
         self._wanted: dict[EntryRun, None] = {}
         self.wanted = self._wanted.keys()
         self.size_bytes = 0

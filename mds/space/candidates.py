@@ -113,9 +113,8 @@ class Candidate:
 class Candidates:
     def __init__(self) -> None:
         self._files: dict[InodeId, Candidate] = {}
-        self._seen = BoundedDict[InodeId, int](
-            SEEN_MAX
-        )  # a hash of all that mattered when the census last made the file due
+        # A hash of all that mattered when the census last made the file due.
+        self._seen = BoundedDict[InodeId, int](SEEN_MAX)
 
     def applied(self, request: m.Mutate, outcomes: Sequence[m.Outcome], now_ms: int) -> None:
         for command, outcome in zip(request.commands, outcomes, strict=True):

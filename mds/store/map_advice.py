@@ -11,13 +11,12 @@ import mmap
 import os
 from typing import Final
 
+from shoalfs.base.libc import libc
 from shoalfs.base.machine_memory import total_bytes
 
 log = logging.getLogger("shoal.mds.store")
 
-madvise: Final = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int)(
-    ("madvise", ctypes.CDLL(None))
-)
+madvise: Final = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int)(("madvise", libc))
 
 
 class MapAdvice:

@@ -15,6 +15,8 @@ import tempfile
 import time
 from typing import Final
 
+from shoalfs.base.libc import last_error, libc
+
 _WINDOW_BYTES: Final = 1 << 30
 _TIMEOUT_S: Final = 5.0
 _PROBE_S: Final = 1.0
@@ -45,7 +47,6 @@ def _forget(descriptor: int, timeout_s: float) -> bool:
 
 def remembers(descriptor: int) -> bool:
     """Whether any page of the file is in the page cache."""
-    libc = ctypes.CDLL(None, use_errno=True)
     size_bytes = os.fstat(descriptor).st_size
     for start in range(0, size_bytes, _WINDOW_BYTES):
         length = min(_WINDOW_BYTES, size_bytes - start)
@@ -56,8 +57,7 @@ def remembers(descriptor: int) -> bool:
             failed = libc.mincore(ctypes.c_void_p(ctypes.addressof(first)), ctypes.c_size_t(length), present)
             del first
             if failed:
-                number = ctypes.get_errno()
-                raise OSError(number, os.strerror(number))
+                raise last_error()
             if any(page & 1 for page in bytes(present)):
                 return True
     return False

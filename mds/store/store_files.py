@@ -31,6 +31,7 @@ from typing import Final
 import msgspec
 
 from shoalfs.base.errors import DamagedRecord, StorageFailed, UserError
+from shoalfs.base.libc import libc
 from shoalfs.base.method import Message
 from shoalfs.mds.store import lmdb_meta, page_cache
 from shoalfs.mds.store.row_checksum import seal, unseal
@@ -164,7 +165,7 @@ def begin_checkpoint(path: str) -> None:
 def write_out(path: str) -> None:
     """Write ``data.mdb`` to the disk a slice at a time, which leaves little to its sync. Otherwise each sync of the log
     on that disk would queue behind all of it. Makes nothing durable. Raises OSError and SyncFailed."""
-    write_range = ctypes.CDLL(None, use_errno=True).sync_file_range
+    write_range = libc["sync_file_range"]
     write_range.argtypes = ctypes.c_int, ctypes.c_int64, ctypes.c_int64, ctypes.c_uint
     slice_bytes = max(_SLICE_BYTES_MIN, file_bytes(path) // _SLICES)
     with open(os.path.join(path, DATA_FILE), "rb", buffering=0) as file:

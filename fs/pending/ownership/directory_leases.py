@@ -87,9 +87,8 @@ class DirectoryLeases:
         self._candidates = BoundedDict[InodeId, _Candidate](DIRECTORIES_WRITTEN_MAX)
         # The time of the last create in each leased directory, the longest ago first.
         self._own: OrderedDict[InodeId, float] = OrderedDict()
-        self._left = BoundedDict[InodeId, float](
-            DIRECTORIES_WRITTEN_MAX
-        )  # the same for the last that were released as idle
+        # The same for the last that were released as idle.
+        self._left = BoundedDict[InodeId, float](DIRECTORIES_WRITTEN_MAX)
         self._round_s = 0.0  # the longest time in which a program has come back to one of these
         self._offered: set[InodeId] = set()  # to the extension since the last check; that copies all their names
         self._doubtful: set[InodeId] = set()  # leased directories whose lease or names may be gone

@@ -12,6 +12,7 @@ import struct
 from contextlib import ExitStack
 from typing import Final
 
+from shoalfs.base.libc import libc
 from shoalfs.csi.refusal import Code, Refusal
 
 # These numbers are the same on all architectures but Alpha and MIPS.
@@ -26,8 +27,6 @@ _MOUNT_ATTR_RDONLY: Final = 1
 _MOVE_MOUNT_F_EMPTY_PATH: Final = 4
 _MNT_DETACH: Final = 2
 _UMOUNT_NOFOLLOW: Final = 8
-
-_libc: Final = ctypes.CDLL(None, use_errno=True)
 
 
 def bind(source: str, below: str, target: str, *, read_only: bool, replaces: bool = False) -> None:
@@ -59,7 +58,7 @@ def bind(source: str, below: str, target: str, *, read_only: bool, replaces: boo
 
 def unmount(point: str, *, lazy: bool) -> None:
     """Unlike umount(8) this never looks into the mount, which may hang. Raises Refusal, OSError."""
-    if _libc.umount2(os.fsencode(point), _UMOUNT_NOFOLLOW | (_MNT_DETACH if lazy else 0)) == 0:
+    if libc.umount2(os.fsencode(point), _UMOUNT_NOFOLLOW | (_MNT_DETACH if lazy else 0)) == 0:
         return
     number = ctypes.get_errno()
     if number == errno.EBUSY:
@@ -70,7 +69,7 @@ def unmount(point: str, *, lazy: bool) -> None:
 
 
 def _call(target: str, *arguments: int | bytes) -> int:
-    result: int = _libc.syscall(*(ctypes.c_long(each) if isinstance(each, int) else each for each in arguments))
+    result: int = libc.syscall(*(ctypes.c_long(each) if isinstance(each, int) else each for each in arguments))
     if result >= 0:
         return result
     number = ctypes.get_errno()

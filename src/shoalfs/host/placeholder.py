@@ -16,6 +16,7 @@ import threading
 from contextlib import suppress
 from typing import Final
 
+from shoalfs.base.libc import checked, libc
 from shoalfs.host.mountinfo import PLACEHOLDER_TYPE
 
 MS_RDONLY: Final = 1
@@ -36,9 +37,7 @@ _ANSWERS: Final = {
 def mount(source: str, point: str, fstype: str, flags: int, options: str) -> None:
     """As mount(2), without devices and programs. Raises OSError."""
     words = os.fsencode(source), os.fsencode(point), fstype.encode()
-    call = ctypes.CDLL(None, use_errno=True).mount
-    if call(*words, ctypes.c_ulong(flags | _MS_NOSUID_NODEV_NOEXEC), options.encode()):
-        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()), point)
+    checked(libc.mount(*words, ctypes.c_ulong(flags | _MS_NOSUID_NODEV_NOEXEC), options.encode()), point)
 
 
 def put(source: str, point: str) -> None:

@@ -20,6 +20,7 @@ from typing import Final
 import msgspec
 
 from shoalfs.base.errors import ShoalError
+from shoalfs.base.libc import checked, libc
 from shoalfs.process import system
 from shoalfs.process.daemon import READY, READY_FD, WAITING
 from shoalfs.process.progress import say
@@ -200,10 +201,7 @@ class Starting:
 
 def _syscall(*arguments: int) -> int:
     """As syscall(2). Raises OSError."""
-    result: int = ctypes.CDLL(None, use_errno=True).syscall(*map(ctypes.c_long, arguments))
-    if result < 0:
-        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
-    return result
+    return checked(libc.syscall(*map(ctypes.c_long, arguments)))
 
 
 def _readable(fd: int, timeout_s: float) -> bool:

@@ -1,9 +1,9 @@
 """The heap of a server that moves chunks, or large log entries."""
 
-import ctypes
 from typing import Final
 
 from shoalfs.base import huge_pages
+from shoalfs.base.libc import libc
 from shoalfs.base.limits import MIB
 
 KEPT_BYTES: Final = 64 * MIB
@@ -22,7 +22,7 @@ def reuse_large_buffers(kept_bytes: int = KEPT_BYTES) -> None:
     """Have glibc keep freed buffers for the next ones. It would return them to the kernel, and faulting their pages in
     again costs more than copying the bytes. Does nothing with other C libraries."""
     huge_pages.keep_at_most(min(kept_bytes, huge_pages.KEPT_BYTES_MAX))
-    mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
+    mallopt = getattr(libc, "mallopt", None)
     if mallopt is not None:
         for parameter, value in {**_SETTINGS, _TRIM_THRESHOLD: min(kept_bytes, _INT_MAX)}.items():
             mallopt(parameter, value)
@@ -30,6 +30,6 @@ def reuse_large_buffers(kept_bytes: int = KEPT_BYTES) -> None:
 
 def give_back() -> None:
     """Have glibc return the free pages of the heap to the kernel. Does nothing with other C libraries."""
-    malloc_trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
+    malloc_trim = getattr(libc, "malloc_trim", None)
     if malloc_trim is not None:
         malloc_trim(0)

@@ -15,6 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from shoalfs.base.libc import libc
 from shoalfs.base.limits import MIB
 
 STEP_BYTES: Final = 16 * MIB
@@ -72,7 +73,7 @@ def is_local(descriptor: int) -> bool:
 
 def _type_of(descriptor: int) -> int | None:
     found = (ctypes.c_ulong * 32)()  # more than a struct statfs, which begins with the type
-    return None if ctypes.CDLL(None).fstatfs(descriptor, found) else int(found[0])
+    return None if libc.fstatfs(descriptor, found) else int(found[0])
 
 
 def _is_open_elsewhere(descriptor: int) -> bool:

@@ -8,11 +8,11 @@ from collections.abc import Sequence
 from typing import Final
 
 from shoalfs.base.buffers import Buffer
+from shoalfs.base.libc import checked, libc
 
 _BOOT_ID: Final = "/proc/sys/kernel/random/boot_id"
 _POLL_S: Final = 0.01
 _RWF_NOWAIT: Final = 8
-_libc: Final = ctypes.CDLL(None, use_errno=True)
 
 
 def boot_id() -> str:
@@ -23,10 +23,7 @@ def boot_id() -> str:
 
 def memory_file(name: str) -> int:
     """As memfd_create(2) with MFD_CLOEXEC, for which conda's Pythons have no function. Raises OSError."""
-    descriptor: int = _libc.memfd_create(name.encode(), 1)
-    if descriptor < 0:
-        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
-    return descriptor
+    return checked(libc.memfd_create(name.encode(), 1))
 
 
 def read_from_memory(descriptor: int, buffers: Sequence[Buffer], offset: int) -> int:
@@ -38,10 +35,7 @@ def read_from_memory(descriptor: int, buffers: Sequence[Buffer], offset: int) ->
     for buffer in filter(len, buffers):
         vector += ctypes.addressof(ctypes.c_char.from_buffer(buffer)), memoryview(buffer).nbytes
     parts = (ctypes.c_size_t * len(vector))(*vector)
-    count: int = _libc.preadv2(descriptor, parts, len(vector) // 2, ctypes.c_int64(offset), _RWF_NOWAIT)
-    if count < 0:
-        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
-    return count
+    return checked(libc.preadv2(descriptor, parts, len(vector) // 2, ctypes.c_int64(offset), _RWF_NOWAIT))
 
 
 def lock(descriptor: int) -> bool:

@@ -5,7 +5,6 @@ how much it has done. When all ranks have finished it is sent their amounts, and
 byte that is read is compared. This module imports only the standard library, so that a rank starts quickly.
 """
 
-import ctypes
 import hashlib
 import mmap
 import os
@@ -16,6 +15,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import cache
 from typing import Final, NamedTuple
+
+from shoalfs.base.libc import checked, libc
 
 KIB: Final = 1 << 10
 MIB: Final = 1 << 20
@@ -94,8 +95,7 @@ def _sync_filesystem() -> None:
     """
     descriptor = os.open(".", os.O_RDONLY)
     try:
-        if ctypes.CDLL(None, use_errno=True).syncfs(descriptor):
-            raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()), "syncfs")
+        checked(libc.syncfs(descriptor), "syncfs")
     finally:
         os.close(descriptor)
 

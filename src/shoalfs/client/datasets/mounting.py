@@ -18,6 +18,7 @@ from typing import Final
 
 import trio
 
+from shoalfs.base.libc import libc
 from shoalfs.base.limits import IMAGE_MEMORY_SHARE, MIB, READ_CACHE_BYTES_DEFAULT
 from shoalfs.base.machine_memory import room_bytes, total_bytes
 from shoalfs.client.connect import own_user
@@ -40,8 +41,6 @@ _FLAGS: Final = {"noexec": 8, "nosymfollow": 256}
 _CLONE_FS: Final = 0x200
 
 _LARGE_FILE_BYTES: Final = MIB  # on average
-
-_libc: Final = ctypes.CDLL(None, use_errno=True)
 
 
 def open_checked(source: mountinfo.Mount, reference: Reference, *, for_all: bool = False) -> tuple[Reference, int]:
@@ -146,12 +145,12 @@ def _mount(descriptor: int, name: str, point: str, flags: int, options: bytes) -
     """
 
     def call(directory: str) -> int:
-        if _libc.unshare(_CLONE_FS):
+        if libc.unshare(_CLONE_FS):
             return ctypes.get_errno()
         os.chdir(directory)
         os.makedirs(os.path.dirname(name))
         os.symlink(path_of(descriptor), name)
-        failed = _libc.mount(os.fsencode(name), os.fsencode(point), b"erofs", ctypes.c_ulong(flags), options)
+        failed = libc.mount(os.fsencode(name), os.fsencode(point), b"erofs", ctypes.c_ulong(flags), options)
         return ctypes.get_errno() if failed else 0
 
     with tempfile.TemporaryDirectory() as directory, ThreadPoolExecutor(1) as thread:

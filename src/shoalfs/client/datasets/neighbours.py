@@ -20,6 +20,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 from typing import Final
 
+from shoalfs.base.libc import checked, libc
 from shoalfs.base.limits import KIB, MIB
 from shoalfs.client.datasets.erofs import ROOT_SLOT, InodeTable
 from shoalfs.fs.fuse.page_helper import work_for
@@ -34,8 +35,6 @@ _OPEN_TREE, _OPEN_TREE_CLONE, _AT_FDCWD = 428, 1, -100
 _FILEID_INO64_GEN: Final = 0x81
 _HANDLE: Final = struct.Struct("=II4xI4x")  # size, type, slot
 _EVENT: Final = struct.Struct("=20xI24xI4x")  # the thread; it ends with such a handle
-
-_libc: Final = ctypes.CDLL(None, use_errno=True)
 
 
 class Runs:
@@ -78,14 +77,14 @@ def start(image: int, point: str) -> None:
     with ExitStack() as stack:
 
         def opened(descriptor: int) -> int:
-            stack.callback(os.close, _checked(descriptor))
+            stack.callback(os.close, checked(descriptor))
             return descriptor
 
-        tree = opened(_libc.syscall(_OPEN_TREE, _AT_FDCWD, os.fsencode(point), _OPEN_TREE_CLONE))
+        tree = opened(libc.syscall(_OPEN_TREE, _AT_FDCWD, os.fsencode(point), _OPEN_TREE_CLONE))
         root = opened(os.open(".", os.O_RDONLY, dir_fd=tree))
-        events = opened(_libc.fanotify_init(_FAN_REPORT_TID_FID, 0))
+        events = opened(libc.fanotify_init(_FAN_REPORT_TID_FID, 0))
         opened(_open(root, ROOT_SLOT))  # older kernels have other handles
-        _checked(_libc.fanotify_mark(events, _FAN_MARK_ADD_FILESYSTEM, ctypes.c_uint64(_FAN_ACCESS), root, None))
+        checked(libc.fanotify_mark(events, _FAN_MARK_ADD_FILESYSTEM, ctypes.c_uint64(_FAN_ACCESS), root, None))
         passed, nothing = (image, root, events), subprocess.DEVNULL
         command = [sys.executable, "-P", "-m", __name__, *map(str, passed)]
         done = subprocess.run(command, stdin=nothing, capture_output=True, pass_fds=passed, text=True, check=False)
@@ -93,14 +92,8 @@ def start(image: int, point: str) -> None:
         raise OSError(done.stderr.strip().rpartition("\n")[2] or f"exit code {done.returncode}")
 
 
-def _checked(result: int) -> int:
-    if result < 0:
-        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
-    return result
-
-
 def _open(root: int, slot: int) -> int:
-    return _checked(_libc.open_by_handle_at(root, _HANDLE.pack(12, _FILEID_INO64_GEN, slot), os.O_RDONLY))
+    return checked(libc.open_by_handle_at(root, _HANDLE.pack(12, _FILEID_INO64_GEN, slot), os.O_RDONLY))
 
 
 def _reads(root: int, events: int) -> Iterator[tuple[int, int]]:
@@ -121,7 +114,7 @@ def _reads(root: int, events: int) -> Iterator[tuple[int, int]]:
 def main(image: int, root: int, events: int) -> None:
     with open(image, "rb", closefd=False) as file:
         runs = Runs(InodeTable(file))
-    _checked(_libc.daemon(0, 0))
+    checked(libc.daemon(0, 0))
     for thread, read in _reads(root, events):
         if parts := list(runs.take_around(read)):
             work_for(image, thread)

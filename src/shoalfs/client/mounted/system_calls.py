@@ -10,6 +10,7 @@ from typing import Final
 
 import trio
 
+from shoalfs.base.libc import last_error, libc
 from shoalfs.client.errors import os_errors
 from shoalfs.client.paths import Path
 
@@ -25,7 +26,6 @@ _RENAME_NOREPLACE: Final = 1
 _AT_FDCWD: Final = -100
 _UTIME_OMIT: Final = (1 << 30) - 2
 _COPY_BYTES_MAX: Final = 1 << 30  # ctypes takes the result for an int
-_libc: Final = ctypes.CDLL(None, use_errno=True)
 
 
 def openat2(directory: int, path: bytes, flags: int, mode: int, resolve: int) -> int:
@@ -33,28 +33,28 @@ def openat2(directory: int, path: bytes, flags: int, mode: int, resolve: int) ->
     creates = flags & os.O_CREAT or flags & os.O_TMPFILE == os.O_TMPFILE
     how = _OPEN_HOW.pack(flags | os.O_CLOEXEC, mode if creates else 0, resolve)
     for _ in range(_OPEN_TRIES):
-        opened: int = _libc.syscall(
+        opened: int = libc.syscall(
             ctypes.c_long(_OPENAT2), ctypes.c_long(directory), path, how, ctypes.c_size_t(len(how))
         )
         if opened >= 0:
             return opened
         if ctypes.get_errno() not in (errno.EAGAIN, errno.EINTR):
             break
-    raise _last_error()
+    raise last_error()
 
 
 def rename(directory: int, name: bytes, new_directory: int, new_name: bytes, *, replace: bool) -> None:
     """As renameat2(2). Raises OSError."""
-    if _libc.renameat2(directory, name, new_directory, new_name, 0 if replace else _RENAME_NOREPLACE):
-        raise _last_error()
+    if libc.renameat2(directory, name, new_directory, new_name, 0 if replace else _RENAME_NOREPLACE):
+        raise last_error()
 
 
 def copy_file_range(source: int, source_offset_bytes: int, target: int, offset_bytes: int, size_bytes: int) -> int:
     """As copy_file_range(2), for which conda's Pythons have no function. Raises OSError."""
     at, to = (ctypes.byref(ctypes.c_int64(offset)) for offset in (source_offset_bytes, offset_bytes))
-    copied: int = _libc.copy_file_range(source, at, target, to, ctypes.c_size_t(min(size_bytes, _COPY_BYTES_MAX)), 0)
+    copied: int = libc.copy_file_range(source, at, target, to, ctypes.c_size_t(min(size_bytes, _COPY_BYTES_MAX)), 0)
     if copied < 0:
-        raise _last_error()
+        raise last_error()
     return copied
 
 
@@ -62,18 +62,14 @@ def set_times(path: str, atime_ns: int | None, mtime_ns: int | None) -> None:
     """As utimensat(2). A time that is None stays; if both are, they become the present. Raises OSError."""
     times = [(0, _UTIME_OMIT) if ns is None else divmod(ns, 10**9) for ns in (atime_ns, mtime_ns)]
     packed = None if atime_ns is None and mtime_ns is None else struct.pack("4l", *times[0], *times[1])
-    if _libc.utimensat(_AT_FDCWD, os.fsencode(path), packed, 0):
-        raise _last_error()
+    if libc.utimensat(_AT_FDCWD, os.fsencode(path), packed, 0):
+        raise last_error()
 
 
 def syncfs(descriptor: int) -> None:
     """As syncfs(2). Raises OSError."""
-    if _libc.syncfs(descriptor):
-        raise _last_error()
-
-
-def _last_error() -> OSError:
-    return OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    if libc.syncfs(descriptor):
+        raise last_error()
 
 
 def path_of(descriptor: int) -> str:

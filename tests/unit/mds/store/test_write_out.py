@@ -13,7 +13,7 @@ def test_slices_are_bounded_and_only_a_missing_call_is_no_failure(tmp_path, monk
         file.truncate(1 << 30)
     store_files.write_out(str(tmp_path))
     monkeypatch.setattr(store_files, "ctypes", fake := Mock())
-    write_range = fake.CDLL().sync_file_range
+    monkeypatch.setattr(store_files, "libc", {"sync_file_range": (write_range := Mock())})
     write_range.return_value = 0
     store_files.write_out(str(tmp_path))
     assert [call.args[1:3] for call in write_range.call_args_list] == [(n << 23, 1 << 23) for n in range(128)]

@@ -5,11 +5,12 @@ on can leave it out, and not for hard links. The kernel gives a new mount the lo
 ones are taken meanwhile, by empty filesystems that are attached nowhere and end with this process.
 """
 
-import ctypes
 import os
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Final
+
+from shoalfs.base.libc import libc
 
 MINOR: Final = 700  # above those that most machines use, and below the usual limit of open files
 _FSOPEN, _FSCONFIG, _FSMOUNT = 430, 431, 432  # on every architecture
@@ -19,7 +20,7 @@ _CREATE: Final = 6
 
 def _new_filesystem() -> int:
     """Make a tmpfs that is mounted nowhere, and return its descriptor; negative if the kernel refuses."""
-    call = ctypes.CDLL(None).syscall
+    call = libc.syscall
     context: int = call(_FSOPEN, b"tmpfs", _CLOEXEC)
     if context < 0:
         return context
