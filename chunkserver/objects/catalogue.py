@@ -22,6 +22,7 @@ import threading
 from collections import OrderedDict
 from collections.abc import Collection, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from itertools import batched
 from typing import Final
 
 from shoalfs.base.errors import ChunkCorrupt
@@ -106,8 +107,7 @@ class Catalogue:
             self.forget(known.keys() - there)
             missing |= {number for number, _, _ in self.index.quarantined()}
         new = sorted(missing)
-        for start in range(0, len(new), _OBJECTS_AT_ONCE):
-            numbers = new[start : start + _OBJECTS_AT_ONCE]
+        for numbers in batched(new, _OBJECTS_AT_ONCE, strict=False):
             for number, found in zip(numbers, self._threads.map(self._found, numbers), strict=True):
                 if found is not None:
                     self.add(number, found.values())

@@ -29,7 +29,7 @@ import threading
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import chain, islice
+from itertools import batched, chain, islice
 from types import TracebackType
 from typing import Any, Final, NamedTuple
 
@@ -392,9 +392,9 @@ class Index:
     def get_many(self, chunks: Sequence[ChunkId]) -> list[tuple[ChunkId, Row]]:
         """Return those of the chunks that are in the index, with their rows, in their order."""
         found = []
-        for start in range(0, len(chunks), ROWS_PER_CALL):
+        for some in batched(chunks, ROWS_PER_CALL, strict=False):
             with self._read(), self._env.begin(self._chunks) as txn:
-                found += txn.cursor().getmulti([*map(pack_key, chunks[start : start + ROWS_PER_CALL])])
+                found += txn.cursor().getmulti([*map(pack_key, some)])
         return [unpack(key + value) for key, value in found]
 
     def packed_rows(self, keys: bytes, neighbours: int) -> bytes:

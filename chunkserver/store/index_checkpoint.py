@@ -25,6 +25,7 @@ import os
 import struct
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
+from itertools import batched
 from typing import Final
 
 import lmdb
@@ -96,9 +97,9 @@ class Checkpoint:
         with self._watch.call("a checkpoint of its index"), self._env.begin(write=True) as txn:
             for table, values in tables.items():
                 rows = [(key, value) for key in sorted(values) if (value := values[key]) is not None]
-                for start in range(0, len(rows), ROWS_PER_CALL):
+                for some in batched(rows, ROWS_PER_CALL, strict=False):
                     with self._watch.call("an index lookup"):
-                        txn.cursor(self._tables[table]).putmulti(rows[start : start + ROWS_PER_CALL])
+                        txn.cursor(self._tables[table]).putmulti(some)
                 for key in sorted([key for key, value in values.items() if value is None]):
                     with self._watch.call("an index lookup"):
                         txn.delete(key, db=self._tables[table])

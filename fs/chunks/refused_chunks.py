@@ -4,6 +4,7 @@ bytes are given up. Otherwise it would take space on the targets until the sessi
 import logging
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from itertools import batched
 from typing import Never, Protocol
 
 import trio
@@ -100,7 +101,7 @@ class Discards:
 
 async def discard(metadata: Metadata, chunks: Sequence[ChunkId]) -> None:
     try:
-        for at in range(0, len(chunks), COMMAND_ITEMS_MAX):
-            await metadata.mutate(Op.DISCARD_CHUNKS, DiscardChunks(tuple(chunks[at : at + COMMAND_ITEMS_MAX])), Nothing)
+        for some in batched(chunks, COMMAND_ITEMS_MAX, strict=False):
+            await metadata.mutate(Op.DISCARD_CHUNKS, DiscardChunks(some), Nothing)
     except ShoalError as error:
         log.warning("chunks that no file uses stay until this session ends: %s", error)

@@ -3,6 +3,7 @@
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from functools import partial
+from itertools import batched
 from typing import Final
 
 from shoalfs.base.errors import ShoalError, TargetDown
@@ -36,9 +37,9 @@ async def sync_once(
         for target in targets:
             by_target.setdefault(target, []).append(chunk)
     batches = [
-        (target, chunks[start : start + SYNC_CHUNKS_MAX])
+        (target, some)
         for target, chunks in by_target.items()
-        for start in range(0, len(chunks), SYNC_CHUNKS_MAX)
+        for some in batched(chunks, SYNC_CHUNKS_MAX, strict=False)
     ]
     unanswered: set[TargetId] = set()
     results = await settle_all([partial(sync, target, chunks) for target, chunks in batches])

@@ -17,6 +17,7 @@ import errno
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import nullcontext
 from functools import partial
+from itertools import batched
 from typing import Final, NamedTuple
 
 import msgspec
@@ -355,10 +356,8 @@ class ExtentMover:
         if len(run.pieces) == 1:
             return [*await self._read_piece(run.inode.ino, run.pieces[0])]
         data = bytearray()  # a view of a few bytes would keep the whole block that it was read with
-        for at in range(0, len(run.pieces), _PIECES_AT_A_TIME):
-            for views in await all_of(
-                [partial(self._read_piece, run.inode.ino, one) for one in run.pieces[at : at + _PIECES_AT_A_TIME]]
-            ):
+        for some in batched(run.pieces, _PIECES_AT_A_TIME, strict=False):
+            for views in await all_of([partial(self._read_piece, run.inode.ino, one) for one in some]):
                 data += b"".join(views)
         return [memoryview(data)]
 
@@ -389,8 +388,8 @@ class ExtentMover:
         length = run.length_bytes
         assert length <= CHUNK_BYTES_MAX, run
         at_bytes, is_linked = 0, False
-        for first in range(0, len(run.pieces), MERGED_EXTENTS_MAX):  # only a packed run takes several commands
-            pieces = tuple(piece.without_data() for piece in run.pieces[first : first + MERGED_EXTENTS_MAX])
+        for some in batched(run.pieces, MERGED_EXTENTS_MAX, strict=False):  # only a packed run takes several commands
+            pieces = tuple(piece.without_data() for piece in some)
             start, size_bytes = pieces[0].offset_bytes, sum(piece.length_bytes for piece in pieces)
             extent = Extent(start, size_bytes, stored.chunk, at_bytes, length, stored.chunk_hash, stored.fragments)
             at_bytes += size_bytes

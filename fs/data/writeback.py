@@ -20,6 +20,7 @@ Each file records its own failures. If no memory could be freed, the waiting wri
 import logging
 from collections.abc import Awaitable, Callable
 from functools import partial
+from itertools import batched
 from typing import Final, NoReturn
 
 import trio
@@ -182,10 +183,9 @@ class WriteBack:
         failure: ShoalError | None = None
         for whole in (False, True):
             files = [file for file in self._since if whole or file.backlog]
-            for start in range(0, len(files), FLUSHES_IN_FLIGHT_MAX):
+            for batch in batched(files, FLUSHES_IN_FLIGHT_MAX, strict=False):
                 if not self.budget.is_pressed:
                     return None
-                batch = files[start : start + FLUSHES_IN_FLIGHT_MAX]
                 flush = self._flush if whole else self._commit_backlog
                 for result in await settle_all([partial(flush, file) for file in batch]):
                     failure = result if isinstance(result, ShoalError) else failure

@@ -7,6 +7,7 @@ its entry there.
 
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import AbstractContextManager
+from itertools import batched
 from typing import Final, Protocol
 
 from msgspec.structs import replace
@@ -90,8 +91,8 @@ class Invalidator:
     def evict_in_steps(self, packed: bytearray) -> Iterator[None]:
         """The same, for a caller that lets other tasks run in between: there may be millions."""
         nodes = memoryview(packed).cast("Q")
-        for start in range(0, len(nodes), _EVICTED_AT_ONCE):
-            self.invalidate([*map(InodeId, nodes[start : start + _EVICTED_AT_ONCE])], (), Part.LOADED)
+        for some in batched(nodes, _EVICTED_AT_ONCE, strict=False):
+            self.invalidate([*map(InodeId, some)], (), Part.LOADED)
             yield
 
 

@@ -22,7 +22,7 @@ second which files with chunks were opened. That is a hint, which the leader onl
 import logging
 import os
 from collections.abc import Iterable, Sequence
-from itertools import islice
+from itertools import batched, islice
 from typing import Final
 
 import msgspec
@@ -166,8 +166,8 @@ class AccessTimes:
         """The leader replaces the time with its own, so that the clocks of clients do not decide what is evicted."""
         reads, self._cache_hits = tuple(m.ReadFile(ino, 0, TIME_NS_MAX) for ino in self._cache_hits), set()
         try:
-            for at in range(0, len(reads), READS_NOTED_MAX):
-                request = m.NoteReads(self._metadata.session, reads[at : at + READS_NOTED_MAX])
+            for some in batched(reads, READS_NOTED_MAX, strict=False):
+                request = m.NoteReads(self._metadata.session, some)
                 await self._metadata.read(m.NOTE_READS, request)
         except ShoalError as error:
             log.info("reads of %d files in cache directories are not recorded: %s", len(reads), error)

@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Callable, Generator, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from itertools import islice
+from itertools import batched, islice
 from typing import Final, NamedTuple, Protocol
 
 import msgspec
@@ -375,15 +375,14 @@ class BackgroundPlan:
     def _reap_small(self, due: Sequence[InodeId]) -> Generator[Proposal, Sequence[m.Outcome], list[InodeId]]:
         """Remove the small files among those that are still orphans, and not open. Returns the other orphans."""
         left, state = list[InodeId](), self._state
-        for at in range(0, len(due), _REAPED_TOGETHER):
-            some = self._closed_among([ino for ino in due[at : at + _REAPED_TOGETHER] if ino not in state.reaping])
+        for batch in batched(due, _REAPED_TOGETHER, strict=False):
+            some = self._closed_among([ino for ino in batch if ino not in state.reaping])
             with self._store.read() as txn:
                 closed = scans.whole_orphans(txn, some)
                 left += [ino for ino in sorted(set(some).difference(closed)) if scans.is_orphan(txn, ino)]
             if not closed:
                 continue
-            starts = range(0, len(closed), COMMAND_ITEMS_MAX)
-            requests = [m.ReapMany(tuple(closed[first : first + COMMAND_ITEMS_MAX])) for first in starts]
+            requests = [m.ReapMany(inos) for inos in batched(closed, COMMAND_ITEMS_MAX, strict=False)]
             (reaping := state.reaping).update(closed)
             outcomes = yield Proposal(m.Op.REAP_MANY, requests)
             reaping.difference_update(closed)

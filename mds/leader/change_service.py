@@ -4,7 +4,7 @@ of the files that they have written are closed. All that it has to do is in the 
 import logging
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterator
-from itertools import islice
+from itertools import batched, islice
 from typing import Final
 
 import trio
@@ -163,8 +163,7 @@ class ChangeService:
                 reply = await link.call(c.LIST_UNFINISHED, m.InodeList(tuple(inos)), timeout_ms=_ASK_MS)
                 self._open[session] = frozenset(reply.body.inos), until_ns
                 inos = sorted(set(inos).difference(reply.body.inos))
-            for at in range(0, len(inos), c.FINISHED_TOGETHER_MAX):
-                closed = tuple(inos[at : at + c.FINISHED_TOGETHER_MAX])
+            for closed in batched(inos, c.FINISHED_TOGETHER_MAX, strict=False):
                 await self._propose(m.Op.FINISH_WRITES, c.FinishWrites(session, closed, until_ns))
         except ShoalError as error:
             log.info("session %d: its finished writes will be recorded later: %s", session, error)

@@ -6,6 +6,7 @@
 import errno
 from collections.abc import Sequence
 from functools import partial
+from itertools import batched
 from typing import TYPE_CHECKING
 
 from shoalfs.base.errors import PosixError, ShoalError
@@ -55,7 +56,7 @@ async def get_xattr_many(
 ) -> list[bytes | OSError | None]:
     """See :meth:`AsyncClient.get_xattr_many`."""
     having = [InodeId(one.ino) for one in found if one.xattr_bytes]
-    batches = [having[at : at + FETCH_BATCH_MAX] for at in range(0, len(having), FETCH_BATCH_MAX)]
+    batches = batched(having, FETCH_BATCH_MAX, strict=False)
     came = await all_of([partial(_xattrs, shared, who, batch, name) for batch in batches])
     values = iter([value for batch in came for value in batch])
     results: list[bytes | OSError | None] = []

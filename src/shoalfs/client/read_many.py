@@ -7,6 +7,7 @@ others are writing, and those that this client has written and not committed.
 
 from collections.abc import Sequence
 from functools import partial
+from itertools import batched
 from typing import TYPE_CHECKING, Final
 
 from shoalfs.base.errors import PosixError, ShoalError
@@ -39,8 +40,8 @@ _PATHS_TOGETHER: Final = 4 * FETCH_BATCH_MAX  # so few that what was looked up i
 async def read_many(client: AsyncClient, paths: Sequence[Path]) -> list[bytes | OSError]:
     """See :meth:`AsyncClient.read_many`."""
     results: list[bytes | OSError] = []
-    for start in range(0, len(paths), _PATHS_TOGETHER):
-        results += await _read(client, paths[start : start + _PATHS_TOGETHER])
+    for some in batched(paths, _PATHS_TOGETHER, strict=False):
+        results += await _read(client, some)
     return results
 
 

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import islice
+from itertools import batched, islice
 from typing import Final
 
 import msgspec
@@ -157,8 +157,7 @@ class _Removal:
         async def unlink(one: m.DirEntry) -> None:
             await self._remove(directory, one.name, os.path.join(directory.path, one.name), one.inode)
 
-        for start in range(0, len(files), m.STEPS_TOGETHER_MAX):
-            batch = files[start : start + m.STEPS_TOGETHER_MAX]
+        for batch in batched(files, m.STEPS_TOGETHER_MAX, strict=False):
             await do_each(unlink, batch if self._report.is_dry else await self._unlink_together(directory, batch))
         await self._finish(directory)
 

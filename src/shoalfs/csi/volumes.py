@@ -172,7 +172,7 @@ class Volumes:
             if not report.failures:
                 raise
         for failed, error in report.failures[:1]:
-            if "quota" in error:
+            if report.is_over_quota:
                 raise Refusal(
                     Code.OUT_OF_RANGE, f"snapshot {snapshot_id} is larger than the claim ({error}): ask for more"
                 )

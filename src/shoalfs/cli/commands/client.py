@@ -216,7 +216,7 @@ def _change(
         try:
             changed = await work(Operator(operator.network, LeaderFinder(operator.network, reach.mds, _TIMEOUT_MS)))
         except PosixError as error:
-            is_harmful = error.errno == errno.EBUSY and str(error).startswith("nothing was changed")
+            is_harmful = error.errno == errno.EBUSY  # the change would lose uncommitted data
             raise UserError(f"{what}: {error}{': try again later, or add --force' * is_harmful}") from error
         if name is None:
             return changed, await grants.list_all(operator.leader)

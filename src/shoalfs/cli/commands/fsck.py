@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mappin
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import count
+from itertools import batched, count
 from typing import Annotated, Any, Final
 
 import msgspec
@@ -398,8 +398,8 @@ async def _find_paths(operator: Operator, wanted: set[InodeId]) -> dict[InodeId,
     """The paths of those inodes in ``wanted`` that have one."""
     inos = sorted(ino for ino in wanted if 0 < ino < 1 << 64)  # a damaged row may contain any number
     found: dict[InodeId, str] = {}
-    for start in range(0, len(inos), PATHS_MAX):
-        request = FindPaths(tuple(inos[start : start + PATHS_MAX]))
+    for some in batched(inos, PATHS_MAX, strict=False):
+        request = FindPaths(some)
         number = (await operator.leader.call(FIND_PATHS, request, ATTEMPT_MS)).body.number
         for at in count(1):
             page = (await operator.leader.call(READ_PATHS, ReadInspection(number, at), ATTEMPT_MS)).body

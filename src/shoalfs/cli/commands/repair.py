@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import batched
 from typing import Annotated, Any, Final
 
 import msgspec
@@ -125,8 +126,8 @@ async def carry_out(operator: Operator, *, apply: bool, deep: bool = False) -> O
 async def _plans(operator: Operator, findings: Sequence[Finding]) -> list[tuple[Finding, Plan]]:
     """The plan for each finding."""
     plans: list[Plan] = []
-    for start in range(0, len(findings), PLANS_MAX):
-        rows = tuple(found.row for found in findings[start : start + PLANS_MAX] if found.row is not None)
+    for some in batched(findings, PLANS_MAX, strict=False):
+        rows = tuple(found.row for found in some if found.row is not None)
         plans += await restarting(partial(_plans_of, operator, rows))
     return list(zip(findings, plans, strict=True))
 

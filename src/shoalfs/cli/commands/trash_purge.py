@@ -2,7 +2,7 @@
 
 import stat
 from dataclasses import dataclass, field
-from itertools import groupby
+from itertools import batched, groupby
 from typing import NamedTuple
 
 from shoalfs.cli.commands.trash_sources import Source, origin_of
@@ -61,6 +61,6 @@ async def purge(source: Source, plan: Plan) -> None:
     with Meter("purging", "files", len(plan.entries)) as meter:
         for origin, together in groupby(plan.entries, lambda one: one.origin if source.needs_origin else b""):
             entries = [(one.position, one.kind) for one in together]
-            for at in range(0, len(entries), ENTRIES_TOGETHER_MAX):
-                await source.purge(origin, some := entries[at : at + ENTRIES_TOGETHER_MAX])
+            for some in batched(entries, ENTRIES_TOGETHER_MAX, strict=False):
+                await source.purge(origin, some)
                 meter.advance(len(some))

@@ -5,6 +5,7 @@ import os
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from itertools import batched
 from typing import Final, NamedTuple
 
 from shoalfs.base.errors import UserError
@@ -146,8 +147,7 @@ class _Run:
                 self._leave([chosen[path].ino for path in paths])
                 continue
             paths.sort()
-            for at in range(0, len(paths), ENTRIES_TOGETHER_MAX):
-                some = paths[at : at + ENTRIES_TOGETHER_MAX]
+            for some in batched(paths, ENTRIES_TOGETHER_MAX, strict=False):
                 entries = {path: (chosen[path], os.path.basename(path)) for path in some}
                 await self.restore(path_now(directory), entries, directory if is_lost and not removed_parent else None)
 

@@ -310,10 +310,10 @@ class _Run:
         """A quota counts old and new of all files that are being replaced, so what it refuses is tried alone."""
         await do_each(self._copy, pages)
         for entry in chain.from_iterable(pages):
-            if "quota" in entry.problem:
+            if entry.is_over_quota:
                 entry.problem = ""
                 await self._copy([entry])
-            if "quota" in entry.problem and self._ledger.is_marked("changed", entry.path):
+            if entry.is_over_quota and self._ledger.is_marked("changed", entry.path):
                 entry.problem += f": {_BOTH_COUNT}"
             self._note("copied", [entry])
 

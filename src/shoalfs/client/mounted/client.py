@@ -9,7 +9,7 @@ import os
 import stat
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
 from functools import partial
-from itertools import islice
+from itertools import batched, islice
 from typing import Final, NoReturn
 
 from shoalfs.base.buffers import Buffer
@@ -204,8 +204,7 @@ class MountClient(AsyncClient):
 
     async def _each_fetched[T](self, paths: Sequence[Path], read: Callable[[Path], T]) -> list[T | OSError]:
         results: list[T | OSError] = []
-        for start in range(0, len(paths), FETCH_BATCH_MAX):
-            batch = paths[start : start + FETCH_BATCH_MAX]
+        for batch in batched(paths, FETCH_BATCH_MAX, strict=False):
             await in_thread(partial(self._tree.announce, batch), abandon=True)
             results += await _each([(path, partial(read, path)) for path in batch])
         return results
@@ -291,15 +290,15 @@ async def _each[T](calls: Sequence[tuple[Path, Callable[[], T]]]) -> list[T | OS
                 raise  # the mount has ended
             return error
 
-    async def share(start: int) -> list[T | OSError] | Exception:
+    async def share(some: Sequence[tuple[Path, Callable[[], T]]]) -> list[T | OSError] | Exception:
         try:
-            return await in_thread(lambda: [one(*call) for call in calls[start : start + step]])
+            return await in_thread(lambda: [one(*call) for call in some])
         except (ConnectionError, ValueError) as error:
             return error  # raised from here, it would be in an exception group
 
     step = min(FETCH_BATCH_MAX, -(-len(calls) // _THREADS)) or 1
     results: list[T | OSError] = []
-    for part in await all_of([partial(share, start) for start in range(0, len(calls), step)], _THREADS):
+    for part in await all_of([partial(share, some) for some in batched(calls, step, strict=False)], _THREADS):
         if isinstance(part, Exception):
             raise part
         results += part

@@ -13,6 +13,7 @@ from collections.abc import AsyncGenerator, AsyncIterable, Callable, Iterator, M
 from contextlib import suppress
 from decimal import Decimal
 from functools import partial
+from itertools import batched
 from typing import Any, Final
 
 import msgspec
@@ -154,8 +155,8 @@ class BucketTree(Target):
         if not entry.is_described:
             await self._describe(entry)
         starts = range(0, entry.size_bytes, PIECE_BYTES)
-        for at in range(0, len(starts), _PARTS_AT_A_TIME):
-            for piece in await do_each(partial(self._read_piece, entry), starts[at : at + _PARTS_AT_A_TIME]):
+        for some in batched(starts, _PARTS_AT_A_TIME, strict=False):
+            for piece in await do_each(partial(self._read_piece, entry), some):
                 yield piece
 
     async def _read_piece(self, entry: Entry, start: int) -> Buffer:

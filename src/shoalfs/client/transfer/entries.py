@@ -73,6 +73,7 @@ class Entry(msgspec.Struct, array_like=True, gc=False):
     spares_newer: bool = False  # a filesystem leaves a file with a later mtime at this path alone
     replaces: str = ""  # why the user should know that its copy takes the place of another file
     is_sealed: bool = False  # of a cluster; only a mirror keeps that
+    _errno: int = 0  # of the last error that has set ``problem``
 
     @property
     def is_dir(self) -> bool:
@@ -132,7 +133,11 @@ class Entry(msgspec.Struct, array_like=True, gc=False):
             raise OSError(errno.EEXIST, NEWER)
 
     def fail(self, error: OSError) -> None:
-        self.problem = error.strerror or str(error)
+        self.problem, self._errno = error.strerror or str(error), error.errno or 0
+
+    @property
+    def is_over_quota(self) -> bool:
+        return bool(self.problem) and self._errno == errno.EDQUOT
 
 
 Pair = tuple[Entry, Entry | None]

@@ -94,6 +94,7 @@ class Report:
         )
     )
     failures: list[tuple[str, str]] = field(default_factory=list)
+    is_over_quota: bool = False  # a quota has caused one of the failures
     on_warning: Callable[[str], None] = lambda text: None
     warnings: list[str] = field(default_factory=list)
     skips: list[tuple[str, str]] = field(default_factory=list)
@@ -118,6 +119,7 @@ class Report:
     def note(self, action: Action, entry: Entry) -> None:
         outcome = action if not entry.problem else "skipped" if entry.problem in SKIPS else "failed"
         self.counts[outcome] += 1
+        self.is_over_quota |= entry.is_over_quota
         if outcome == "copied" and not entry.link:
             self.counts["copied_bytes"] += entry.size_bytes
         if entry.problem and len(named := self.failures if outcome == "failed" else self.skips) < FAILURES_KEPT_MAX:
