@@ -19,6 +19,7 @@ from shoalfs.fs.fuse.binding import loader, pyfuse3
 from shoalfs.fs.fuse.handlers import Operations
 from shoalfs.fs.fuse.kernel_cache import KernelCache, resend_requests
 from shoalfs.fs.fuse.raw_handlers import Handler, NativeOps
+from shoalfs.fs.handover.requests import RESENT
 from shoalfs.fs.handover.succession import Inheritance, Mounted, Succession
 from shoalfs.fs.native import protocol as wire
 
@@ -126,7 +127,8 @@ def _current() -> tuple[int, int, int, bytes, int]:
 def _once(held: Succession, handler: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[Any]]:
     async def handle(*arguments: Any) -> Any:
         _, unique, _, _, thread = _current()
-        held.comes_again(unique)
+        if unique >= RESENT:
+            held.comes_again(unique)
         with held.requests.answering(unique, thread):
             return await handler(*arguments)
 

@@ -352,19 +352,20 @@ class KeptFile(FileData):
     def update_records(self) -> None:
         """Follows every change of what is uncommitted."""
         kept = self._kept
-        if not self.is_dirty:
+        if not (is_dirty := self.is_dirty):
             kept.recorder.remove(self.ino)
             if self not in kept.expected:
                 self._threads = frozenset()
-            self._unmark()
-        if (self.is_dirty or self in kept.expected) == self._is_recorded:
+            if kept.marked:
+                self._unmark()
+        if (is_dirty or self in kept.expected) == self._is_recorded:
             return
         self._is_recorded = not self._is_recorded
         if not self._is_recorded:
             kept.unsynced.remove(self.ino)
             return
         kept.unsynced.put(self.ino, self.committed_inode)
-        if not self.is_dirty:  # otherwise with the entry of the recorder, or before the commit leaves
+        if not is_dirty:  # otherwise with the entry of the recorder, or before the commit leaves
             kept.unsynced.commit()
 
 

@@ -102,6 +102,7 @@ class KeptHandles(OpenHandles):
         self.directories = Table[int, OpenDirectory](records, "directory", int, OpenDirectory)
         # The handles in ``files`` that a lost lock has fenced.
         self.fenced = Table[int, None](records, "fenced", int, None)
+        self._has_fenced = bool(self.fenced.read())
         self.has_lost = Table[int, bool](records, "has_lost", int, bool)  # one row, once accepted changes were lost
         self.natively = NativeOpens(opens_fd)
         self.locks = LockRecords(records)
@@ -146,7 +147,8 @@ class KeptHandles(OpenHandles):
             self.natively.remove(number)
         else:
             self.files.remove(number)
-            self.fenced.remove(number)
+            if self._has_fenced:
+                self.fenced.remove(number)
         self.files.commit()
 
     def record_allocated(self, ino: InodeId, end_bytes: int) -> None:
@@ -199,6 +201,7 @@ class KeptHandles(OpenHandles):
         super().lose(gone, fences_writers=fences_writers)
         for number, handle in self._files.items():
             if handle.lost and handle.write:
+                self._has_fenced = True
                 self.fenced.put(number, None)
         self.fenced.commit()  # before the records of the locks go, from which a successor would learn of the loss
         for ino in gone:

@@ -12,10 +12,8 @@ range is to contain.
 """
 
 import errno
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Mapping, Sequence
 from contextvars import ContextVar
-from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 import msgspec
@@ -31,6 +29,8 @@ RESENT: Final = 1 << 63  # FUSE_UNIQUE_RESEND of linux/fuse.h, in the number of 
 APPEND: Final = 0  # in the place of an operation: the commit of an append, whichever operation that is
 _ONCE: Final = frozenset(op for op, footprint in FOOTPRINTS.items() if not footprint.is_repeatable)
 
+_Outcomes = Table[tuple[int, int], bytes | None]
+
 
 def _is_done(op: int, body: bytes | None) -> bool:
     """Whether a command without an error has done its request. The reply to an inline append decodes as done."""
@@ -45,14 +45,27 @@ class _Sent(NamedTuple):
     op: int
 
 
-@dataclass(slots=True)
 class Request:
-    """A request of the kernel in progress. ``appends_by``: the committer of the file to which it appends."""
+    """A request of the kernel in progress. A ``with`` block of it encloses its handler (:meth:`Requests.answering`)."""
 
-    unique: int
-    thread: int = 0
-    appends_by: Committer | None = None
-    recorded: list[int] = field(default_factory=list)  # the operations whose outcomes are kept until the reply
+    __slots__ = ("_outcomes", "_token", "appends_by", "recorded", "thread", "unique")
+
+    def __init__(self, unique: int, thread: int = 0, outcomes: _Outcomes | None = None) -> None:
+        self.unique = unique
+        self.thread = thread
+        self.appends_by: Committer | None = None  # the committer of the file to which it appends
+        self.recorded: list[int] = []  # the operations whose outcomes are kept until the reply
+        self._outcomes = outcomes
+
+    def __enter__(self) -> None:
+        self._token = _current.set(self)
+
+    def __exit__(self, *_: object) -> None:
+        _current.reset(self._token)
+        if (outcomes := self._outcomes) is not None:
+            outcomes.commit()
+            for op in self.recorded:
+                outcomes.remove((self.unique, op))
 
 
 _current: ContextVar[Request | None] = ContextVar("request", default=None)
@@ -63,14 +76,9 @@ def current() -> Request:
     return _current.get() or Request(0)
 
 
-@contextmanager
-def outside_request() -> Iterator[None]:
+def outside_request() -> Request:
     """Encloses commands that a request only sends on behalf of earlier calls. Their outcomes are not its own."""
-    token = _current.set(None)
-    try:
-        yield
-    finally:
-        _current.reset(token)
+    return Request(0)
 
 
 class Requests:
@@ -81,7 +89,7 @@ class Requests:
         self._sessions = Table[int, int](records, "session", int, int)
         self._slots = Table[int, _Sent](records, "slot", int, _Sent)
         # The body of each outcome, until the reply. None: it can no longer be known.
-        self._outcomes = Table[tuple[int, int], bytes | None](records, "outcome", tuple[int, int], bytes | None)
+        self._outcomes = _Outcomes(records, "outcome", tuple[int, int], bytes | None)
         self._session = self._sessions.read().get(0, 0)
         self._sent = self._slots.read()
         self._unsettled = dict(self._sent)
@@ -175,19 +183,10 @@ class Requests:
 
     # --- for the handlers --------------------------------------------------------------------------------------------
 
-    @contextmanager
-    def answering(self, unique: int, thread: int = 0) -> Iterator[None]:
+    def answering(self, unique: int, thread: int = 0) -> Request:
         """Encloses the handler of a request, and commits what it has recorded. The reply must follow without an await
         or a further commit."""
-        request = Request(unique & ~RESENT, thread)
-        token = _current.set(request)
-        try:
-            yield
-        finally:
-            _current.reset(token)
-            self._outcomes.commit()
-            for op in request.recorded:
-                self._outcomes.remove((request.unique, op))
+        return Request(unique & ~RESENT, thread, self._outcomes)
 
     def was_applied(self, op: int) -> bool:
         """Whether :meth:`applied_before` decides the current request."""

@@ -19,7 +19,7 @@ import errno
 import mmap
 import os
 import struct
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Final, NamedTuple
 
 import trio
@@ -62,9 +62,7 @@ class Entry(NamedTuple):
     written_ns: int
 
 
-class _Placed(NamedTuple):
-    position: int
-    entry: Entry
+_Placed = tuple[int, Entry]  # with its position
 
 
 def _spacing_bytes(limit_bytes: int) -> int:
@@ -91,8 +89,7 @@ class WriteRecorder:
         self._memory: mmap.mmap | None = None
         self._reclaim: Callable[[], None] | None = None  # None: the extension does not have the recorder
         self._record_slots(0, RECORDER_ENTRIES_MAX)
-        for position, entry in sorted(self._table.read().items()):
-            self._note(position, entry)
+        self._note(sorted(self._table.read().items()))
 
     def _begin_at(self, position: int) -> None:
         """Records before this position take only half of their size from the room for new ones. So there is room until
@@ -198,7 +195,7 @@ class WriteRecorder:
         self._record_at(self._end_bytes, entry)
 
     def _record_at(self, position: int, entry: Entry) -> None:
-        self._note(position, entry)
+        self._note(((position, entry),))
         self._table.put(position, entry)
         self._table.commit()
 
@@ -230,7 +227,7 @@ class WriteRecorder:
                 raise OSError(errno.ENOSPC, "no memory for the holder's copy of written bytes")
             self._table.remove(position)
             self._table.put(end, entry)
-            self._entries[entry.ino][serial] = _Placed(end, entry)
+            self._entries[entry.ino][serial] = end, entry
             end += length_bytes
         self._table.commit()
         self._begin_at(end)
@@ -263,28 +260,35 @@ class WriteRecorder:
         """The slots before this position are complete, and the caller gives their bytes to the files in this step."""
         if self._reclaim is not None and position > self._end_bytes:
             first, end = self._end_bytes // self._entry_bytes_min, position // self._entry_bytes_min
-            for placed in self._record_slots(first, end).items():
-                self._note(*placed)
+            self._note(self._record_slots(first, end).items())
 
     def returned(self) -> None:
         self._reclaim = None
 
     def _record_slots(self, first: int, end: int) -> dict[int, Entry]:
         """A process that is killed before it has cleared them leaves slots that repeat the last records."""
-        slots = os.pread(self._fd, (end - first) * _SLOT.size, at := RECORDER_SLOTS_AT + first * _SLOT.size)
+        at, size_bytes, memory = RECORDER_SLOTS_AT + first * _SLOT.size, (end - first) * _SLOT.size, self._memory
+        slots = os.pread(self._fd, size_bytes, at) if memory is None else memory[at : at + size_bytes]
         entries = {
             position: Entry(ino, offset_bytes, length_bytes, written_ns)
             for ino, offset_bytes, written_ns, position, length_bytes in _SLOT.iter_unpack(slots)
             if length_bytes
         }
         self._table.put_now(entries)
-        os.pwrite(self._fd, bytes(len(slots)), at)
+        if memory is None:
+            os.pwrite(self._fd, bytes(len(slots)), at)
+        else:
+            memory[at : at + size_bytes] = bytes(size_bytes)
         return entries
 
-    def _note(self, position: int, entry: Entry) -> None:
-        self._entries.setdefault(entry.ino, {})[self._serial] = _Placed(position, entry)
-        self._serial += 1
-        self._end_bytes = max(self._end_bytes, position + max(entry.length_bytes, self._entry_bytes_min))
+    def _note(self, placed: Iterable[_Placed]) -> None:
+        files, end_bytes, least_bytes = self._entries, self._end_bytes, self._entry_bytes_min
+        for one in placed:
+            position, (ino, _, length_bytes, _) = one
+            files.setdefault(ino, {})[self._serial] = one
+            self._serial += 1
+            end_bytes = max(end_bytes, position + length_bytes, position + least_bytes)
+        self._end_bytes = end_bytes
         if self._end_bytes >= self._limit_bytes:
             self.full.unpark_all()
 
@@ -298,7 +302,7 @@ class WriteRecorder:
         if entries is None:
             return
         for serial in [one for one in entries if before is None or one < before]:
-            self._table.remove(entries.pop(serial).position)
+            self._table.remove(entries.pop(serial)[0])
         if not entries:
             del self._entries[ino]
         self._has_new_gaps = True
@@ -314,6 +318,6 @@ class WriteRecorder:
                 shorter = entry._replace(offset_bytes=RESIZED - size_bytes)
             else:
                 continue
-            entries[serial] = _Placed(position, shorter)
+            entries[serial] = position, shorter
             self._table.put(position, shorter)
         self._table.commit()
