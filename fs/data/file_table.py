@@ -46,7 +46,7 @@ INLINE_KEPT_BYTES_MAX: Final = 128 * MIB  # the bytes of small files that are cl
 
 
 class TableCalls(NamedTuple):
-    """What the table needs of the parts above it. The defaults suit a client without a kernel or a holder."""
+    """What the table needs of the parts above it. The defaults suit a client without a kernel or a supervisor."""
 
     is_open: Callable[[InodeId], bool] = lambda ino: False  # open files are never dropped
     make: Callable[[Services, Inode], FileData] = FileData

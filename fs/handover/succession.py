@@ -336,13 +336,24 @@ class Succession(Handover):
         written over the stores of other mounts.
         """
         file, watched = given.file, self.handles.watched
-        if file.ino in watched or file.ino in self._parts.pending or file.is_lost:
+        if file.ino in watched or file.ino in self._parts.pending or file.is_lost or not self.programs_go_on:
             return
-        file.refresh(inode := await self._parts.core.metadata.getattr(file.ino))
-        if inode.size_bytes and inode.extents <= RECORDED_EXTENTS_MAX:
-            await file.committed.extents(0, inode.size_bytes)
-        if file.ino not in watched:
-            given.note_whole()
+
+        async def end_at_recall() -> None:
+            """The leader may wait for the recall, and that for pages whose requests this process does not get yet."""
+            while file.ino not in watched:  # noqa: ASYNC110 - for the time of two requests
+                await trio.sleep(_LOOK_S)
+            nursery.cancel_scope.cancel()
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(end_at_recall)
+            with suppress(ShoalError):  # the file's next call meets it again
+                file.refresh(inode := await self._parts.core.metadata.getattr(file.ino))
+                if inode.size_bytes and inode.extents <= RECORDED_EXTENTS_MAX:
+                    await file.committed.extents(0, inode.size_bytes)
+                if file.ino not in watched:
+                    given.note_whole()
+            nursery.cancel_scope.cancel()
 
     def _restore_handles(self, kernel: Kernel) -> None:
         handles, vfs = self.handles, self._parts.vfs

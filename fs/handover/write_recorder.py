@@ -156,7 +156,7 @@ class WriteRecorder:
         if written.ino in self._entries or (position := self._take_gap(needed_bytes)) is None:
             position = self._next_position()
         if position + len(data) > RECORDER_SLOTS_AT or os.pwrite(self._fd, data, position) < len(data):
-            raise OSError(errno.ENOSPC, "no memory for the holder's copy of a new file")
+            raise OSError(errno.ENOSPC, "no memory for the second copy of a new file")
         self._record_at(position, written)
         for count, entry in enumerate(later):
             self._record_at(position + size_bytes + count * spacing_bytes, entry)
@@ -224,7 +224,7 @@ class WriteRecorder:
                 self._table.commit()
                 free_until = position
             if os.pwrite(self._fd, os.pread(self._fd, entry.length_bytes, position), end) < entry.length_bytes:
-                raise OSError(errno.ENOSPC, "no memory for the holder's copy of written bytes")
+                raise OSError(errno.ENOSPC, "no memory for the second copy of written bytes")
             self._table.remove(position)
             self._table.put(end, entry)
             self._entries[entry.ino][serial] = end, entry

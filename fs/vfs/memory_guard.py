@@ -29,7 +29,7 @@ _WARN_EVERY_S: Final = 600.0
 
 
 def resident_bytes() -> int:
-    """The memory of this process, with the pages of its program, but not what it shares with a holder."""
+    """The memory of this process, with the pages of its program, but not what it shares with its supervisor."""
     with open("/proc/self/status", "rb") as file:
         return 1024 * sum(int(line.split()[1]) for line in file if line.startswith((b"RssAnon:", b"RssFile:")))
 

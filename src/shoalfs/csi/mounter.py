@@ -244,7 +244,7 @@ def _server_of(session_file: str) -> processes.Identity | None:
     the lock of its session file.
 
     None also while it is ending because of an earlier SIGTERM: it has removed its handler then, and a second signal
-    would end it before it has committed. A holder is never chosen, for the same reason; it exits after its server.
+    would end it before it has committed. A supervisor is never chosen, for that reason; it exits after its server.
     """
     owners = _lock_owners(os.path.realpath(session_file))
     held = status.read(status.path_of(session_file))
