@@ -233,6 +233,7 @@ def test_a_job_is_fenced_until_it_ends_and_others_of_its_user_go_on(cluster, her
         assert writes(start(jobs[0]), "requeued")
 
 
+@pytest.mark.release
 @needs_resend
 def test_a_lost_stream_fences_only_its_job_and_until_that_ends(cluster, mnt):
     with Held(cluster, NAME, program=(PATIENT,)) as held, ExitStack() as stack:

@@ -200,6 +200,7 @@ def test_the_new_mount_fences_who_has_lost_writes_with_the_dead_one(mnt: Path, h
     wait_until(lambda: line in shoal("status", "--state", held.cluster.state).stdout, "the status names it")
 
 
+@pytest.mark.release
 def test_a_dead_mount_that_was_unmounted_is_not_replaced(cluster: Cluster, mnt: Path, held: Held):
     (held.point / mnt.name / "f").write_bytes(b"closed")
     server = processes.identity(held.status.server)

@@ -39,7 +39,7 @@ def lost(held: Held) -> list[tuple[str, str]]:
     return [(one["call"], os.path.basename(one["path"])) for one in listed["changes"]]
 
 
-@pytest.mark.in_ci("new", "overwritten")
+@pytest.mark.in_ci("overwritten")
 @pytest.mark.parametrize("way", ["new", "overwritten", "small writes", "appended", "mapped"])
 def test_a_lost_stream_gives_eio_and_fences_its_writer(held: Held, mnt: Path, opened, way: str):  # noqa: F811
     old = bytes(len(DATA)) if way in ("overwritten", "mapped") else b""
