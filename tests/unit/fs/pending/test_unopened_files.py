@@ -10,6 +10,7 @@ import trio
 from msgspec.structs import replace
 
 from harness.in_process.file_batches import intercept_files
+from shoalfs.base.bounded_dict import BoundedDict
 from shoalfs.base.errors import DeadlineExceeded, PosixError, ShoalError, TargetDown
 from shoalfs.fs.native import protocol as wire
 from shoalfs.mds import messages as m
@@ -202,6 +203,7 @@ async def test_chunks_are_on_disk_before_their_files_are_created(mount, monkeypa
     one, top = mount
     table = one.data_path
     monkeypatch.setattr(table.written, "_files_max", 2)
+    monkeypatch.setattr(table.written, "chunks", BoundedDict(2))
     monkeypatch.setattr(table.writer._chunks, "sync", away)
     _, inos = several(one, top)
     await one.commits.commit_queue()
