@@ -268,7 +268,7 @@ static void count_reply(struct engine *engine, const struct link *link)
 
     if (target)
         pace_note_wait(target, batch->bytes, link->reply.wait_us, batch->owed_bytes == batch->bytes, now_in_us());
-    if (batch->got_blocks && batch->items->run->at.length <= BLOCK_BYTES) /* one of 0.9.0 sends only those exactly */
+    if (batch->got_blocks && batch->items->run->at.length <= BLOCK_BYTES) /* a longer range may be over its limit */
         link->server->no_exact_until_ms = stream_now_ms() + NO_EXACT_MS;
     engine->counters[COUNTER_NATIVE_GETS]++;
     engine->counters[COUNTER_CHUNKS_FETCHED_TOGETHER] += batch->count > 1 ? batch->count : 0;

@@ -192,9 +192,9 @@ class Meters:
                 await self._report()
 
     async def ask_limits(self) -> dict[str, tuple[int, int, bool]]:
-        """As ``Shares.limits``. A leader before 0.9.0 gives only their names, so the rates are 0. Raises ShoalError."""
+        """As ``Shares.limits``. Raises ShoalError."""
         shares = (await self._session.read(REPORT_LOAD, ReportLoad(NO_SESSION, 0, self.client, 1, {}, {}))).body
-        return dict.fromkeys(shares.rates, (0, 0, False)) if shares.limits is None else shares.limits
+        return shares.limits or {}
 
     def _collect(self) -> None:
         for meter in self._meters.values():

@@ -67,10 +67,7 @@ class TrashRequests:
             raise PosixError(errno.ENODATA)
         if kept.answer is None:
             await self._pending.commit_closed()  # a removal reaches the trash when it is committed
-            try:
-                kept.answer = msgspec.msgpack.encode(await self._carry_out(who, kept))
-            except NotAllowed as error:  # a purge needs cluster version 16
-                raise PosixError(errno.EOPNOTSUPP, "the cluster's version is too old for this") from error
+            kept.answer = msgspec.msgpack.encode(await self._carry_out(who, kept))
         return kept.answer
 
     async def _carry_out(self, who: m.Credentials, kept: _Kept) -> m.TrashListing | list[Result]:
@@ -82,7 +79,7 @@ class TrashRequests:
                 m.PurgeOwn(who, InodeId(ino), deleted_ns, kept.origin) for deleted_ns, ino in kept.request.entries
             ]
             return list(map(_result, await self._apply(m.Op.PURGE_OWN, purges)))
-        times = chain(kept.request.deleted_ns, repeat(0))  # `shoal trash` of 0.9.0 sends none
+        times = chain(kept.request.deleted_ns, repeat(0))  # the times are optional
         restores = [
             m.RestoreOwn(who, InodeId(ino), kept.origin, kept.directory, name, kept.request.only_in_place, deleted_ns)
             for (ino, name), deleted_ns in zip(kept.request.entries, times, strict=False)

@@ -15,12 +15,11 @@ from typing import Final, Never
 import trio
 from msgspec.structs import replace
 
-from shoalfs.base.errors import ShoalError, UnknownMethod, UserError
+from shoalfs.base.errors import ShoalError, UserError
 from shoalfs.base.filesystems import Filesystem, Filesystems, Stage
-from shoalfs.base.versions import FILESYSTEMS
 from shoalfs.mds.client.leader_finder import LeaderFinder
 from shoalfs.mds.client.roster import open_roster, single_error
-from shoalfs.mds.messages import CLIENT, GET_MAP, GetMap
+from shoalfs.mds.messages import CLIENT
 from shoalfs.mds.messages.roster import GET_FILESYSTEMS, REVOCATION_MS, GetFilesystems
 from shoalfs.process import filesystem_config
 from shoalfs.process.machine_files import MachineFiles
@@ -44,12 +43,7 @@ async def fetch(files: MachineFiles, carriers: Carriers) -> Filesystems:
     """
     with single_error():
         async with open_network(carriers, _HELLO) as network:
-            leader = first_leader(files, network)
-            if not files.has_filesystems:  # a leader of the previous release would log the request as refused
-                await leader.call(GET_MAP, GetMap(wants_groups=False))
-                if not FILESYSTEMS.is_in((await network.hello(leader.address)).version):
-                    return Filesystems()
-            return await _ask(files, carriers, leader)
+            return await _ask(files, carriers, first_leader(files, network))
 
 
 def first_leader(files: MachineFiles, network: Network) -> LeaderFinder:
@@ -59,10 +53,7 @@ def first_leader(files: MachineFiles, network: Network) -> LeaderFinder:
 
 async def _ask(files: MachineFiles, carriers: Carriers, leader: LeaderFinder) -> Filesystems:
     before = filesystem_config.known(files)
-    try:
-        received = (await leader.ask(GET_FILESYSTEMS, GetFilesystems(before.version))).table
-    except UnknownMethod:  # a leader of the previous release
-        return before
+    received = (await leader.ask(GET_FILESYSTEMS, GetFilesystems(before.version))).table
     if received is None:
         os.utime(files.filesystems, follow_symlinks=False)
         return before

@@ -649,12 +649,12 @@ async def _open_new(leader: LeaderFinder, client: str, start: SessionStart) -> S
 
 
 async def _is_too_old(leader: LeaderFinder, session: SessionId) -> bool:
-    """Whether the upgrade to OLDEST_VERSION is not finished. Only a leader of 0.9.0 serves such a cluster, and it tells
-    clients the version only by the flags of a renewal."""
+    """Whether the upgrade to OLDEST_VERSION is not finished. Only a leader of 0.10.0 serves such a cluster, and it
+    tells clients the version only by the flags of a renewal."""
     if cast("Network", leader.network).version_at(leader.address) > OLDEST_VERSION:
         return False
     try:
-        return not (await leader.call(RENEW, Renew(session))).body.room.keeps_claims
+        return not (await leader.call(RENEW, Renew(session))).body.takes_packed_files
     except SessionGone:
         return False  # the session that replaces it is checked
 

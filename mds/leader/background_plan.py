@@ -20,7 +20,6 @@ import msgspec
 from shoalfs.base.ids import ChunkId, InodeId
 from shoalfs.base.limits import COMMAND_ITEMS_MAX, DELETION_DELAY_MS, ENTRY_ITEMS_MAX, STEP_ITEMS_MAX, TRASH_LIST_MAX
 from shoalfs.base.method import Message
-from shoalfs.base.versions import BULK_REAPING
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster import map_store, new_groups
 from shoalfs.mds.cluster.map_index import MapIndex
@@ -33,7 +32,6 @@ from shoalfs.mds.query import scans, trash
 from shoalfs.mds.redundancy import deletion_guard, map_planner, protected_garbage, trash_reclaim
 from shoalfs.mds.redundancy.map_change import Change
 from shoalfs.mds.redundancy.target_table import Amount
-from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.bounds import BOUNDS
 from shoalfs.mds.store.keys import U64_MAX
 from shoalfs.mds.store.txn import BulkTxn, ReadTxn
@@ -50,7 +48,6 @@ _MAP_REST_MS_MAX: Final = 900
 _MAP_REST_US_PER_TARGET: Final = 400
 _PLANNED_STEPS: Final = 500  # of the map's planner between two pauses: 2 to 6 ms
 _ORPHANS_PER_ROUND: Final = 16_000
-_SINGLE_ORPHANS_PER_ROUND: Final = 4_000  # while each needs a command of its own
 _REAPED_TOGETHER: Final = 4 * COMMAND_ITEMS_MAX  # in one proposal, which waits behind the batches of all mounts
 _MARKED_TOGETHER: Final = 500  # sessions in one pass
 _ITEMS_PER_TASK: Final = 4_096  # in one pass (`mds/ops/work.py`), so that dead disks and sessions are noticed meanwhile
@@ -318,15 +315,13 @@ class BackgroundPlan:
     def reap_orphans(self) -> Steps:
         """Remove inodes without a name that no session has open. From this decision on, none may open them."""
         with self._store.read() as txn:
-            in_bulk = BULK_REAPING.is_in(records.FORMAT.require(txn, keys.FORMAT).cluster_version)
-            count = _ORPHANS_PER_ROUND if in_bulk else _SINGLE_ORPHANS_PER_ROUND
-            orphans = scans.orphans(txn, count, self._orphans_after)
-        after, self._orphans_after = self._orphans_after, orphans[-1] if len(orphans) == count else 0
+            orphans = scans.orphans(txn, _ORPHANS_PER_ROUND, self._orphans_after)
+        after, self._orphans_after = self._orphans_after, orphans[-1] if len(orphans) == _ORPHANS_PER_ROUND else 0
         # A file that was just created without a name counts as open a moment later, so only orphans seen twice are
         # removed.
         due = self._closed_before
         self._closed_before = self._closed_among(orphans)
-        yield from self._reap(deque((yield from self._reap_small(due)) if in_bulk else due))
+        yield from self._reap(deque((yield from self._reap_small(due))))
         yield from self._count_open(after, set(orphans).difference(self._closed_before))
 
     def _closed_among(self, orphans: Sequence[InodeId]) -> list[InodeId]:
@@ -357,7 +352,7 @@ class BackgroundPlan:
         sessions, now_ms, waiting = self._state.sessions, self._clock.now_ms(), self._removed_open
         removed, opened = sessions.take_removed(), list[InodeId]()
         with self._store.read() as txn:
-            if removed and inodes.load_counters(txn).trashed and usage.has_quotas(txn) and usage.is_strict(txn):
+            if removed and inodes.load_counters(txn).trashed and usage.has_quotas(txn):
                 waiting.extend((now_ms, ino) for ino in removed)
             while waiting and now_ms - waiting[0][0] >= COUNT_OPEN_MS and len(opened) < STEP_ITEMS_MAX:
                 if sessions.may_be_open(ino := waiting.popleft()[1]):

@@ -5,8 +5,8 @@ again before it has to refuse one. An account is **tight** if it has less room t
 
 * A directory in a tight one is not leased for writing.
 * A lease does not say for which users it will be used. So each reply says which owners of new files have ample room,
-  and a mount creates files by itself only for those (`mds/client/ample_owners.py`). A mount of 0.9.0 that creates
-  something for a tight user or group gets no lease at all: for BARRED_MS, and beyond that while the account is full.
+  and a mount creates files by itself only for those (`mds/client/ample_owners.py`). A client that ignores this and
+  creates something for a tight user or group gets no lease: for BARRED_MS, and beyond that while the account is full.
 * Leases that were granted before are recalled when a quota is set, and with the first thing that is made under them.
 * Claims in shared directories are refused and recalled in the same way.
 * A file in an account with less than FULL_BYTES of room is not leased for writing either. So each write is committed,
@@ -340,7 +340,6 @@ def with_quotas(txn: ReadTxn, room: m.Room) -> m.Room:
         has_trees, *of_owners = (bool(_limited(txn, kind, 1)) for kind in m.AccountKind)
     except DamagedRecord:
         has_trees, of_owners = True, [True]
-    has_trees = has_trees and usage.is_strict(txn)
     return msgspec.structs.replace(room, has_quotas=True, has_quota_trees=has_trees, limits_owners=any(of_owners))
 
 
@@ -355,7 +354,7 @@ def _rooms(txn: ReadTxn, file: m.Inode) -> tuple[int | None, int | None]:
         return None, None
     grown, present, lasting = msgspec.structs.replace(file, used_bytes=file.used_bytes + 1), [], []
     try:
-        if not file.nlink and usage.is_strict(txn):
+        if not file.nlink:
             grown = msgspec.structs.replace(grown, is_held=True)
         for key, (more_bytes, _, _) in usage.limited_shifts(txn, file, grown).items():
             own_bytes = more_bytes - 1  # of a removed file that does not count yet

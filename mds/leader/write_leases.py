@@ -315,8 +315,7 @@ class WriteLeases:
                 shared = sharing.share(one.parent, Claims, session, is_needed=True)
                 if shared is not None and isinstance(shared.parts, Claims):
                     shared.times.claimed(session, sharing.now_ns())
-                    # A mount of 0.9.0 gives no serials in the first report after a handover.
-                    shared.parts.add(session, one.serial or -one.ino, one.name, self._now_ms())
+                    shared.parts.add(session, one.serial, one.name, self._now_ms())
         for leased in report.ranges[: 2 * RANGES_PER_SESSION_MAX]:
             if leased.ino in sharing.inodes or _is_kind(txn, leased.ino, is_dir=False):
                 shared = sharing.share(leased.ino, ByteRanges, session, is_needed=True)

@@ -24,4 +24,4 @@ class NodeUsage(Message, frozen=True):
 
 
 GET_NODE_USAGE: Final = Method(560, "mds.get_node_usage", Nothing, NodeUsage, roles=OPERATORS)
-"""Every node answers for itself, if it has the feature NODE_USAGE."""
+"""Every node answers for itself."""

@@ -25,7 +25,7 @@ class Lookup(Message, frozen=True):
     with_content: bool = False
     claim: int = 0
     spent: tuple[SpentClaim, ...] = ()
-    is_lasting: bool = True  # a leader of 0.9.0 needs it set; it has no other effect
+    is_lasting: bool = True  # unused
 
 
 class Content(Message, frozen=True):
@@ -127,10 +127,10 @@ class GetAttr(Message, frozen=True):
     is_by_handle: bool = False  # the number may be that of a new inode that another mount has yet to commit
     answered: tuple[int, int] = (0, 0)  # a shared inode's version, and further stats to count since then
     ends_sharing: bool = False  # of a directory, first; so its times stand still until the next change
-    shown_ns: int = 0  # mounts of 0.9.0 set it; it has no effect
+    shown_ns: int = 0  # unused
     with_content: bool = False  # as in Lookup
     spent: tuple[SpentClaim, ...] = ()  # unused
-    is_as_stored: bool = False  # for a report: no other session has to commit, and no lease is granted. From 0.9.0 on
+    is_as_stored: bool = False  # for a report: no other session has to commit, and no lease is granted
     changed_ns: int = 0  # the mount's latest ctime of this shared directory, perhaps of an uncommitted change
     is_exact: bool = False  # the other writers of a shared directory commit first. Leaders of 0.10.0 ignore it
 

@@ -13,7 +13,7 @@ from shoalfs.mds.messages.cluster import MapUpdate
 from shoalfs.mds.messages.records import ClaimedName, Credentials, Inode, SpentClaim
 
 Flag = bool
-"""A field that this release never reads. It keeps its place, and is true: 0.9.0 takes a slow route without it."""
+"""A field that this release never reads. It only keeps its place, because a message is an array."""
 
 
 class LeasedRange(Message, frozen=True):
@@ -64,7 +64,7 @@ class Renew(Message, frozen=True):
     waits: tuple[str, ...] = ()  # the servers that it is waiting for, as text for operators
     reserves: bool = False  # the client uses a share of the targets' reserves
     lost: int = 0  # changes and files that it has lost after their calls had returned, since its start
-    shown_ns: tuple[tuple[InodeId, int], ...] = ()  # mounts of 0.9.0 set it; it has no effect
+    shown_ns: tuple[tuple[InodeId, int], ...] = ()  # unused
     locks_lost: int = 0  # since its start
     last_locks_lost: tuple[str, ...] = ()  # at most LOST_LOCKS_REPORTED_MAX of them, as text for operators
     extra_wanted: int = 0  # in addition to its equal share of the reserves; see ``Room.extra``
@@ -95,7 +95,7 @@ class Room(Message, frozen=True):
     takes_tree_steps: Flag = True
     grows_chunks: Flag = True
     gives_credits: Flag = True
-    keeps_claims: bool = True  # False: the leader is of 0.9.0, and the cluster's version is below 15
+    keeps_claims: Flag = True
     has_quota_trees: bool = False  # a directory has a quota, which the names of one file cannot cross
     limits_owners: bool = False  # a user or group has a quota, and the leader knows ``Mutate.heeds_owners``
     preallocates: bool = False  # the cluster has RESERVE_ROOM
@@ -122,8 +122,8 @@ class Renewed(Message, frozen=True):
     cleartext_networks: tuple[str, ...] = ()  # as in GrantPolicy; none for a restricted client
     time_ns: int = 0  # the leader's time of day (`mds/client/cluster_clock.py`); 0: it is unknown
     use_ms: int = 0  # how exact the uses of watched files have to be (`mds/messages/scratch.py`); 0: no file expires
-    takes_packed_files: bool = False  # the cluster has the step NEW_FILES
-    takes_folded_files: bool = False  # and its folded form
+    takes_packed_files: bool = False  # False: the leader is of 0.10.0, and the cluster's version is below 16
+    takes_folded_files: bool = False  # the cluster has the folded form of NEW_FILES
 
 
 RECLAIMED_LOCKS_MAX: Final = 16_384  # in one message
@@ -332,7 +332,7 @@ class Claimed(Message, frozen=True):
     ``rights_leased``: as in LookedUp.
 
     The times of ``directory`` are those of the grant, before which no change is dated. A stat shows the mtime and the
-    ctime in ``times_ns``; None: the leader is of 0.9.0.
+    ctime in ``times_ns``, if the claim is granted.
     """
 
     directory: Inode | None

@@ -64,7 +64,6 @@ class Compact(Message, frozen=True):
     may_use_reserves: bool = False
     is_own: bool = False  # the client is the last that has written to the file
     size_bytes: int = 0  # of those extents, when the order was planned
-    # A leader of 0.9.0 sends a further field.
 
 
 class Compacted(Message, frozen=True):

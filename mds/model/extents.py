@@ -26,7 +26,6 @@ import msgspec
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ChunkId, InodeId
 from shoalfs.base.limits import FILE_SIZE_BYTES_MAX
-from shoalfs.base.versions import SHARED_GARBAGE
 from shoalfs.mds.cluster import map_store
 from shoalfs.mds.messages import NOT_CUT_OFF, Extent, Inode
 from shoalfs.mds.model import inode as inodes
@@ -88,7 +87,7 @@ def _count_use(txn: Txn, extent: Extent, delta: int, *, removed: bool) -> ChunkU
     if count <= 0:
         txn.delete(key)
     elif delta:
-        was_removed = use.was_removed or (removed and SHARED_GARBAGE.is_in(_cluster_version(txn)))
+        was_removed = use.was_removed or (removed and rules_of(_cluster_version(txn)).shared_garbage)
         row = ChunkUse(count, extent.chunk_bytes, extent.chunk_hash, extent.fragments, use.kept, was_removed)
         txn.put_record(key, row, records.CHUNK_USE.encode)
         if use.kept:

@@ -1,8 +1,8 @@
-"""The fields that requests and replies of operations have gained since the oldest release of a group. Pure.
+"""The fields that requests and replies of operations have gained since cluster version 15. Pure.
 
-Its nodes skip them in a request, whatever they hold, and record replies without them. All nodes must reach the same
-rows, and the length of the replies decides how many steps of a command are applied. So until the cluster has their
-features, this release does the same. For stored records, :class:`~shoalfs.mds.store.records.Codec` does it.
+Older nodes skip them in a request, whatever they hold, and record replies without them. All nodes must reach the same
+rows, and the length of the replies decides how many steps of a command are applied. So this release does the same in
+the log entries of older versions. For stored records, :class:`~shoalfs.mds.store.records.Codec` does it.
 """
 
 from collections.abc import Callable

@@ -18,7 +18,6 @@ from typing import Final
 
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import InodeId
-from shoalfs.base.versions import STRICT_QUOTAS
 from shoalfs.mds.messages import Inode
 from shoalfs.mds.model import usage
 from shoalfs.mds.store import keys, records
@@ -85,7 +84,7 @@ def quota_tree(txn: ReadTxn, directory: InodeId) -> InodeId:
 
 def check_same_tree(txn: ReadTxn, context: Context, one: InodeId, other: InodeId) -> None:
     """Raise EXDEV unless one file may have names in both directories. For a step, its mount has checked that."""
-    is_checked = one != other and context.quotas is Quotas.STRICT and STRICT_QUOTAS.is_in(context.cluster_version)
+    is_checked = one != other and context.quotas is Quotas.STRICT and context.rules.strict_quotas
     if is_checked and quota_tree(txn, one) != quota_tree(txn, other):
         raise PosixError(errno.EXDEV, "a hard link cannot cross the border of a directory with a quota: copy the file")
 

@@ -24,7 +24,6 @@ from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import CLOSED_BYTES_MAX, LARGE_CREDIT_BYTES_MAX, MIB
 from shoalfs.base.snapshot_numbers import is_shown
-from shoalfs.base.versions import STRICT_QUOTAS
 from shoalfs.mds.messages import FREE_XATTR_BYTES, Account, AccountKind, Inode, Quota
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model import reserved, trash, usage
@@ -76,7 +75,7 @@ def check(txn: Txn, context: Context, *pairs: Pair, is_promised: bool = False) -
 
 
 def _is_within_bound(txn: ReadTxn, context: Context, quota: Quota) -> bool:
-    if STRICT_QUOTAS.is_in(context.cluster_version):
+    if context.rules.strict_quotas:
         return True
     counters = records.COUNTERS.require(txn, keys.COUNTERS)
     sessions, each_bytes = counters.sessions, OVERDRAFT_BYTES
@@ -136,7 +135,7 @@ def new_file(parent: Inode, uid: int, gid: int) -> Inode:
 def with_xattrs(context: Context, inode: Inode, xattr_bytes: int) -> Inode:
     """The inode with extended attributes of this size. Large ones count once they grow: so no upgrade has to go through
     all inodes, and no call that makes an attribute smaller is refused."""
-    grows = xattr_bytes > max(inode.xattr_bytes, FREE_XATTR_BYTES) and STRICT_QUOTAS.is_in(context.cluster_version)
+    grows = xattr_bytes > max(inode.xattr_bytes, FREE_XATTR_BYTES) and context.rules.strict_quotas
     return replace(inode, xattr_bytes=xattr_bytes, counts_xattrs=inode.counts_xattrs or grows)
 
 
@@ -157,7 +156,7 @@ def check_bytes(
         after = replace(after, used_bytes=after.used_bytes - replaced_bytes(), size_bytes=size_bytes)
         after = reserved.changed(inode, after, reserved.unwritten_bytes(txn, context.bounds, inode, ranges))
         check(txn, context, (inode, after), is_promised=_may_be_closed(txn, context, after))
-    if inode.nlink or STRICT_QUOTAS.is_in(context.cluster_version):
+    if inode.nlink or context.rules.strict_quotas:
         return held
     return held if trash.row_of(txn, inode.ino) is None else inode
 

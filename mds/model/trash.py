@@ -20,7 +20,6 @@ from typing import Final
 from msgspec.structs import replace
 
 from shoalfs.base.ids import InodeId
-from shoalfs.base.versions import REMOVALS
 from shoalfs.mds.messages import PROGRAM_BYTES_MAX, Inode, TrashKind, TrashPosition
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.context import Context
@@ -67,7 +66,7 @@ def times(txn: ReadTxn) -> records.TrashTimes:
 
 def keeps_links(txn: ReadTxn, context: Context) -> bool:
     """Whether the trash takes a name that is not the last of its file."""
-    return REMOVALS.is_in(context.cluster_version) and bool(retention_ms(txn))
+    return context.rules.removals and bool(retention_ms(txn))
 
 
 def keep(txn: Txn, context: Context, inode: Inode, row: TrashRow) -> bool:
@@ -92,7 +91,7 @@ def keep_unnamed(txn: Txn, context: Context, removed: Mapping[InodeId, TrashRow]
 
 def _as_stored(txn: Txn, context: Context, rows: Iterable[TrashRow]) -> list[TrashRow]:
     """Return what the cluster's version stores of these new entries, and note the time of the last."""
-    if not REMOVALS.is_in(context.cluster_version):
+    if not context.rules.removals:
         return [replace(row, remover=row.remover if context.rules.removers else None, removal=None) for row in rows]
     before, stored = times(txn), []
     last_ns = before.last_ns

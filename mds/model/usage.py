@@ -21,9 +21,9 @@ from typing import Final
 import msgspec
 
 from shoalfs.base.ids import ROOT_INODE, InodeId
-from shoalfs.base.versions import STRICT_QUOTAS
 from shoalfs.mds.messages import DEFAULT_ID, AccountKind, Inode, Quota, Usage
 from shoalfs.mds.store import keys, records
+from shoalfs.mds.store.replay import rules_of
 from shoalfs.mds.store.txn import ReadTxn, Txn
 from shoalfs.mds.store.write_batch import WriteBatch
 
@@ -89,8 +89,8 @@ def has_quotas(txn: ReadTxn) -> bool:
 
 
 def is_strict(txn: ReadTxn) -> bool:
-    """Whether quotas hold against removed files, links and extended attributes."""
-    return STRICT_QUOTAS.is_in(records.FORMAT.require(txn, keys.FORMAT).cluster_version)
+    """Whether quotas hold against removed files, links and extended attributes: false only in a replay."""
+    return rules_of(records.FORMAT.require(txn, keys.FORMAT).cluster_version).strict_quotas
 
 
 def counts(inode: Inode) -> bool:

@@ -2,20 +2,7 @@
 
 An entry is one byte with its format, then msgpack. Each version of the cluster (:mod:`shoalfs.base.versions`) has a
 format of its own, and the first entry of that format raises the cluster's version. `mds/store/replay.py` says how the
-formats up to 18 differ. Format 19 adds these:
-
-* The trash records the removing process, keeps every name of a hard link (rows `u`), and notes early purges. Each of
-  its entries has a microsecond of its own. PURGE_OWN.
-* Quotas count open files in the trash (rows `h`) and large extended attributes, keep hard links within their tree, and
-  refuse no promised change.
-* A create with the time of its claim gives the directory that ctime. DATE_DIRECTORY stores the times that it names. An
-  entry whose time is before the last one's is a microsecond later than that. A file's first bytes may keep its ctime.
-* A chunk records that a removed file outside of scratch directories had it, and its garbage then counts as removed.
-* Scratch directories have rules (row `Mscratch`), and inodes record their uses: SET_SCRATCH_RULE, SET_JOB_QUOTA,
-  COUNT_TIME, WATCH_INODES, EXPIRE_FILE.
-* EXPECT_TARGET, REAP_MANY, and the step NEW_FILES.
-
-Format 20 adds the features of version 17, which docs/internals/formats.md lists.
+formats up to 19 differ. Format 20 adds the features of version 17, which docs/internals/formats.md lists.
 
 A program that does not know a format must not apply such an entry, because it would reach another state. Older
 entries have the same result as in the programs that wrote them. The commands' bodies are the bytes that the clients

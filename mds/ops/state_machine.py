@@ -29,7 +29,6 @@ from shoalfs.base.errors import (
 )
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import ERROR_TEXT_BYTES_MAX, OUTCOME_BYTES_MAX, SLOTS_PER_SESSION
-from shoalfs.base.versions import SHOWN_TIMES
 from shoalfs.mds.messages import Command, Op, Outcome
 from shoalfs.mds.messages.change_log import Phase
 from shoalfs.mds.messages.membership import Members
@@ -264,7 +263,7 @@ def _time_of(proposed_ns: int, last_ns: int, cluster_version: int) -> int:
     """Return the time of an entry. It rises even while the leader's clock is behind, so that each change shows."""
     if proposed_ns >= last_ns:
         return proposed_ns
-    return last_ns + _LEAST_STEP_NS if SHOWN_TIMES.is_in(cluster_version) else last_ns
+    return last_ns + _LEAST_STEP_NS if rules_of(cluster_version).shown_times else last_ns
 
 
 def _outcome_of(error: ShoalError) -> Outcome:

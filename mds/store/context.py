@@ -10,7 +10,7 @@ import msgspec
 from shoalfs.base.errors import BadMessage, PosixError
 from shoalfs.base.ids import SessionId
 from shoalfs.base.limits import TIME_NS_MAX, TIME_NS_MIN
-from shoalfs.base.versions import NEWEST_VERSION, SHOWN_TIMES
+from shoalfs.base.versions import NEWEST_VERSION
 from shoalfs.mds.messages import Create, Inode
 from shoalfs.mds.messages.change_log import Unfinished
 from shoalfs.mds.store.bounds import BOUNDS, Bounds
@@ -69,7 +69,7 @@ class Context(msgspec.Struct, frozen=True, gc=False):
     def filled_ns(self, asked_ns: int | None, file: Inode) -> int:
         """As :meth:`changed_ns`, for a commit of bytes. The first ones may keep the ctime: a file that stays open is
         created ahead of them, with the times that programs have seen."""
-        is_first = file.data_version == 1 and SHOWN_TIMES.is_in(self.cluster_version)
+        is_first = file.data_version == 1 and self.rules.shown_times
         return self.changed_ns(asked_ns, file.ctime_ns - is_first)
 
     def check_growth(self) -> None:

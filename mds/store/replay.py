@@ -69,6 +69,11 @@ class Rules:
     late_mtimes: bool = _since(15)  # a step that is older than its directory's ctime keeps that, and moves the mtime
     late_ctimes: bool = _since(15)  # a truncation names the ctime
     partial_mtimes: bool = _since(15)  # only the last part of a commit has its mtime
+    removals: bool = _since(16)  # the trash has the removing process, rows `u`, and a microsecond for each entry
+    strict_quotas: bool = _since(16)  # count open files in the trash and large attributes; bound no overdraft
+    shown_times: bool = _since(16)  # creates and DATE_DIRECTORY store the ctime that they name; the log's time rises
+    shared_garbage: bool = _since(16)  # a chunk records that a removed file outside of scratch directories had it
+    packed_files: bool = _since(16)  # else the step NEW_FILES is refused
     unknown_operations: frozenset[int] = frozenset()
     unknown_steps: frozenset[int] = frozenset()
 
@@ -90,6 +95,16 @@ _OPERATIONS: Final = {
     12: (Op.NOTE_SILENCE, Op.DATE_DIRECTORY),
     13: (Op.SET_LIMIT, Op.SET_CHANGE_LOG, Op.TEND_CHANGE_LOG, Op.FINISH_WRITES),
     15: (Op.RESTORE_OWN,),
+    16: (
+        Op.REAP_MANY,
+        Op.EXPECT_TARGET,
+        Op.PURGE_OWN,
+        Op.SET_SCRATCH_RULE,
+        Op.SET_JOB_QUOTA,
+        Op.COUNT_TIME,
+        Op.WATCH_INODES,
+        Op.EXPIRE_FILE,
+    ),
 }
 _STEPS: Final = {6: (Op.LINK,), 11: (Op.SETXATTR, Op.COMMIT_INLINE), 12: (Op.COMMIT_EXTENTS,)}
 

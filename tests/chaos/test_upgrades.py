@@ -310,8 +310,9 @@ def change_under_quotas(top: Path) -> dict[str, bytes]:
             lock.write(b"held")
             (top / "from/lock").unlink()
         os.chown(draft, 1001, 1001)
-        os.link(draft, top / "to" / f"{name}.link")
-        draft.rename(top / "to" / name)
+        with pytest.raises(OSError, match=rf"\[Errno {errno.EXDEV}\]"):
+            os.link(draft, top / "to" / f"{name}.link")
+        os.link(draft.rename(top / "to" / name), top / "to" / f"{name}.link")
         written[name] = written[f"{name}.link"] = data
     (late := top / "from/late").write_bytes(bytes(2_000))
     for call in (lambda: late.rename(top / "full/late"), lambda: os.chown(late, 1002, -1)):

@@ -73,7 +73,7 @@ class Hello(Message, frozen=True):
     of its peer, ``version`` is the one that both have agreed on.
 
     ``reads_only``: the dialler sends only GET and GET_MANY, or the requests for readers, and accepts Declined. It
-    gets no WAIT frames. ``takes_waits`` is the opposite; only 0.9.0 reads it.
+    gets no WAIT frames. ``takes_waits`` is unused.
 
     ``hosts``: the addresses of a server that has several, without the port; it is known by the first. ``takes_paths``:
     it answers the methods of rpc/port_reports.py. ``token``: random bytes by which the dialler names this connection.
@@ -180,9 +180,7 @@ class Session:
         self.wire = wire_type(hello.credits, ProtocolViolation)
         self.peer = hello  # until the peer's own hello has come
         newest = max(hello.version, hello.newest or NEWEST_VERSION)
-        self._hello = msgspec.structs.replace(
-            hello, release=__version__, newest=newest, takes_waits=not hello.reads_only
-        )
+        self._hello = msgspec.structs.replace(hello, release=__version__, newest=newest)
         self._methods = self._all_methods = methods
         self._dialler = dialler
         self._awaited: dict[int, AnyMethod] = {}  # the outstanding requests that are not abandoned

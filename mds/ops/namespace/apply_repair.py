@@ -14,7 +14,6 @@ from shoalfs.base.errors import BadMessage, DamagedRecord, PosixError
 from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.base.limits import LOST_FOUND
 from shoalfs.base.method import Nothing
-from shoalfs.base.versions import REMOVALS
 from shoalfs.mds.messages import LIMIT_MAX, Account, AccountKind, ApplyRepair, Inode, SnapshotState, Usage
 from shoalfs.mds.model import dentry, usage
 from shoalfs.mds.model import inode as inodes
@@ -75,7 +74,7 @@ def apply_repair(txn: Txn, context: Context, request: ApplyRepair) -> Nothing:
         raise BadMessage("a repair changes a counter that no repair changes")
     if any(key[:1] == b"h" for key in (*dict(request.put), *request.delete)) and not usage.is_strict(txn):
         raise BadMessage("a repair changes a row that this cluster does not have")
-    if any(key[:1] == b"u" for key in request.delete) and not REMOVALS.is_in(context.cluster_version):
+    if any(key[:1] == b"u" for key in request.delete) and not context.rules.removals:
         raise BadMessage("a repair deletes a row that no repair deletes")
     if len(request.usage) > 1 or not all(_is_correction(txn, *one) for one in request.usage):
         raise BadMessage("a repair corrects the usage of one account at most, to numbers that can be stored")

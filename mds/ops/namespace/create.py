@@ -12,7 +12,6 @@ import msgspec
 
 from shoalfs.base.errors import BadMessage, LayoutConflict, PosixError
 from shoalfs.base.limits import FILE_SIZE_BYTES_MAX, INLINE_BYTES_MAX, TIME_NS_MAX, TIME_NS_MIN
-from shoalfs.base.versions import SHOWN_TIMES
 from shoalfs.mds.messages import CommitInline, Create, Created, Inode, NewAttributes, Patch, SetAttr
 from shoalfs.mds.messages.inheritance import group_in
 from shoalfs.mds.messages.new_files import NO_ATTRIBUTES, is_plain_mode, may_own
@@ -78,7 +77,7 @@ def directory_times(
         return (directory_ns, directory_ns) if directory_ns < now_ns else (now_ns, now_ns)
     if claimed_ns is not None and rules.claim_times:
         at_ns = min(max(claimed_ns, 0), now_ns)
-        if SHOWN_TIMES.is_in(context.cluster_version):
+        if rules.shown_times:
             return (at_ns, at_ns) if at_ns > before[1] else times_after_late_step(before, at_ns, rules)
         ctime_ns = max(now_ns, before[1]) if rules.late_mtimes else now_ns
         return inodes.mtime_after(*before, at_ns), ctime_ns

@@ -2,7 +2,6 @@
 ones. Before cluster version 16 the ctime becomes the present instead."""
 
 from shoalfs.base.method import Nothing
-from shoalfs.base.versions import SHOWN_TIMES
 from shoalfs.mds.messages import DateDirectory
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.store.context import Context
@@ -15,7 +14,7 @@ def date_directory(txn: Txn, context: Context, request: DateDirectory) -> Nothin
     if not (inode.is_dir and inode.nlink):
         return Nothing()
     mtime_ns, ctime_ns = request.times_ns
-    if not SHOWN_TIMES.is_in(context.cluster_version):
+    if not context.rules.shown_times:
         mtime_ns = inode.mtime_ns if context.rules.claim_times else context.now_ns
         inodes.store_changed(txn, inode, context.now_ns, mtime_ns=mtime_ns)
     elif ctime_ns > inode.ctime_ns:

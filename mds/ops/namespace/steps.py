@@ -21,7 +21,7 @@ import msgspec
 from shoalfs.base.errors import BadMessage, DamagedRecord, PosixError, ShoalError, wire_code
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import STEP_COMMANDS_MAX, STEP_LINKS_MAX
-from shoalfs.base.versions import FOLDED_FILES, PACKED_FILES
+from shoalfs.base.versions import FOLDED_FILES
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import packed_files
 from shoalfs.mds.model import dentry
@@ -64,7 +64,7 @@ def steps(txn: Txn, context: Context, request: m.Steps) -> m.Stepped | m.RawStep
 
     Raises BadMessage if there are too many. The refusal of a step is an outcome in the reply.
     """
-    takes_packed = PACKED_FILES.is_in(context.cluster_version)
+    takes_packed = context.rules.packed_files
     if (sum(count_of(request.steps)) if takes_packed else len(request.steps)) > m.STEPS_TOGETHER_MAX:
         raise BadMessage(f"at most {m.STEPS_TOGETHER_MAX} steps travel together")
     if request.after and context.rules.chained_steps and not _are_applied(txn, context, *request.after):

@@ -9,7 +9,6 @@ stays open, and proposes this. It is never refused; no cache is invalidated, bec
 from msgspec.structs import replace
 
 from shoalfs.base.method import Nothing
-from shoalfs.base.versions import STRICT_QUOTAS
 from shoalfs.mds.messages import CountOpen
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model import trash
@@ -20,7 +19,7 @@ from shoalfs.mds.store.txn import Txn
 
 def count_open(txn: Txn, context: Context, request: CountOpen) -> Nothing:
     """Does nothing unless the inode is a regular file without a name; before cluster version 16, an orphan."""
-    ino, is_strict = request.ino, STRICT_QUOTAS.is_in(context.cluster_version)
+    ino, is_strict = request.ino, context.rules.strict_quotas
     if not 0 < ino <= keys.U64_MAX:
         return Nothing()
     if request.is_closed:

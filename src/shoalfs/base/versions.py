@@ -23,19 +23,9 @@ class Feature(NamedTuple):
         return version >= self.version
 
 
-OLDEST_VERSION: Final = 15  # a peer that speaks only older versions is refused
-OLDEST_RELEASE: Final = "0.9.0"  # the first that speaks it
+OLDEST_VERSION: Final = 16  # a peer that speaks only older versions is refused
+OLDEST_RELEASE: Final = "0.10.0"  # the first that speaks it
 
-NODE_USAGE: Final = Feature("node-usage", 16)
-REMOVALS: Final = Feature("removals", 16)
-STRICT_QUOTAS: Final = Feature("strict-quotas", 16)
-SHOWN_TIMES: Final = Feature("shown-times", 16)
-PLANNED_STOPS: Final = Feature("planned-stops", 16)
-BULK_REAPING: Final = Feature("bulk-reaping", 16)
-PACKED_FILES: Final = Feature("packed-files", 16)
-SHARED_GARBAGE: Final = Feature("shared-garbage", 16)
-SCRATCH_RULES: Final = Feature("scratch-rules", 16)
-FILESYSTEMS: Final = Feature("filesystems", 16)
 TRASH_PATHS: Final = Feature("trash-paths", 17)
 PREALLOCATION: Final = Feature("preallocation", 17)
 KEPT_SET_ID: Final = Feature("kept-set-id", 17)
@@ -43,16 +33,6 @@ MIRRORS: Final = Feature("mirrors", 17)
 USER_SNAPSHOTS: Final = Feature("user-snapshots", 17)
 FOLDED_FILES: Final = Feature("folded-files", 17)
 FEATURES: Final[tuple[Feature, ...]] = (
-    NODE_USAGE,
-    REMOVALS,
-    STRICT_QUOTAS,
-    SHOWN_TIMES,
-    PLANNED_STOPS,
-    BULK_REAPING,
-    SHARED_GARBAGE,
-    SCRATCH_RULES,
-    FILESYSTEMS,
-    PACKED_FILES,
     TRASH_PATHS,
     PREALLOCATION,
     KEPT_SET_ID,

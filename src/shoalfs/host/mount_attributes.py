@@ -134,7 +134,7 @@ def set_job_quota(above: str, job: int, limits: Limits) -> None:
 
 
 def too_old(path: str) -> UserError:
-    """The refusal of a mount that lacks an attribute which all have since 0.9.0."""
+    """The refusal of a mount that lacks an attribute which all supported releases have."""
     return UserError(f"{path}: its mount runs an older release: ask an operator to upgrade it")
 
 

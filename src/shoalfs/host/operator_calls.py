@@ -22,11 +22,8 @@ async def ask_status(operator: Operator) -> MdsStatus:
 
 
 async def ask_gaps(operator: Operator) -> Gaps:
-    """The copies that may not exist. A leader of the previous release names none."""
-    try:
-        return await ask_leader(GET_GAPS, operator)
-    except UnknownMethod:
-        return Gaps()
+    """The copies that may not exist."""
+    return await ask_leader(GET_GAPS, operator)
 
 
 async def ask_all[K, Q: Struct, A: Struct](

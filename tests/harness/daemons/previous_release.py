@@ -9,7 +9,7 @@ import pytest
 
 from harness.programs import ROOT
 
-RELEASE, CLUSTER_VERSION, COMMIT = "0.9.0", 15, "1108b563eb01df55c952a93e8b1dfd7b702f7ef6"
+RELEASE, CLUSTER_VERSION, COMMIT = "0.10.0", 16, "63a7595dfc1a7815dc7f9ea14e27d7f2d08dc3df"
 
 
 def install() -> str:

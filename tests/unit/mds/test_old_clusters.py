@@ -110,7 +110,7 @@ def version_of(parent, node):
 
 
 def names_the_way(error):
-    return "node 2 runs an older release" in str(error) and "0.9.0 and run its `shoal cluster upgrade finish`" in str(
+    return "node 2 runs an older release" in str(error) and "0.10.0 and run its `shoal cluster upgrade finish`" in str(
         error
     )
 
@@ -127,7 +127,7 @@ async def test_a_single_node_raises_its_version_before_it_serves(tmp_path):
     stored.unpack(ALONE, tmp_path)
     async with nodes_of(tmp_path) as nodes:
         await nodes.start(1)
-        assert await nodes.served_version() == OLDEST_VERSION < NEWEST_VERSION, "0.9.0 may still connect"
+        assert await nodes.served_version() == OLDEST_VERSION < NEWEST_VERSION, "0.10.0 may still connect"
 
 
 async def test_a_dump_of_an_older_release_is_loaded_and_raised(tmp_path):

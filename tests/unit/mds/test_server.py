@@ -333,7 +333,7 @@ async def test_a_leader_of_the_previous_release_is_used_only_once_its_upgrade_is
 
     def of_previous_release(service, txn, request):
         reply = renew(service, txn, request)
-        return msgspec.structs.replace(reply, room=msgspec.structs.replace(reply.room, keeps_claims=is_finished))
+        return msgspec.structs.replace(reply, takes_packed_files=is_finished)
 
     monkeypatch.setattr(MdsService, "_renew", of_previous_release)
     monkeypatch.setattr(Network, "version_at", lambda network, address: OLDEST_VERSION)

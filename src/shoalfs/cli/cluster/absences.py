@@ -1,18 +1,15 @@
 """`--back-in`: tells the leader when a chunkserver will be back, so that its data is not re-replicated meanwhile."""
 
 from collections.abc import Sequence
-from typing import Final
 
 from shoalfs.base import values
-from shoalfs.base.errors import NotAllowed, UserError
+from shoalfs.base.errors import UserError
 from shoalfs.base.limits import BACK_IN_MS_MAX
 from shoalfs.cli.options import parsed
 from shoalfs.cli.readable import duration
 from shoalfs.host.connection import Operator
 from shoalfs.mds import messages as m
 from shoalfs.process.progress import say
-
-_TOO_OLD: Final = "--back-in: needs a finished upgrade: leave it out, or run `shoal cluster upgrade finish`"
 
 
 def back_in_ms(text: str) -> int:
@@ -40,12 +37,9 @@ async def announce(
     """
     for target in targets:
         request = m.without_session(m.Op.EXPECT_TARGET, m.ExpectTarget(target.id, within_ms))
-        try:
-            (outcome,) = (await operator.leader.ask(m.MUTATE, request)).outcomes
-        except NotAllowed as error:  # by a leader of the previous release
-            raise UserError(_TOO_OLD) from error
+        (outcome,) = (await operator.leader.ask(m.MUTATE, request)).outcomes
         if outcome.code:
-            raise UserError(_TOO_OLD if outcome.code == NotAllowed.code else f"--back-in: {outcome.text}")
+            raise UserError(f"--back-in: {outcome.text}")
     if is_quiet:
         return
     if within_ms:

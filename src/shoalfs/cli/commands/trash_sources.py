@@ -27,7 +27,6 @@ _ADVICE: Final = {
     errno.EPERM: "root needs CAP_DAC_OVERRIDE and CAP_FOWNER: run this as the files' owner, or ask an operator",
     errno.EOPNOTSUPP: "its mount runs an older release: ask an operator to upgrade it",
 }
-_CANNOT_PURGE: Final = "this mount or the cluster is not upgraded to 0.10.0 yet: ask an operator to purge it"
 
 OnPage = Callable[[m.TrashListing], None]
 
@@ -108,7 +107,6 @@ class OperatorsTrash:
         return [(outcome.code, outcome.text) for outcome in mutated.outcomes]
 
     async def purge(self, origin: bytes, entries: Purged) -> None:
-        """A cluster before version 16 has only the first kind, and knows no positions."""
         inos = tuple(ino for (_, ino), kind in entries if kind is m.TrashKind.INODE)
         others = tuple(position for position, kind in entries if kind is not m.TrashKind.INODE)
         await mutate(self._operator, m.Op.PURGE_TRASH, m.PurgeTrash(inos, others))
@@ -171,10 +169,7 @@ class MountedTrash:
         try:
             results = self._attribute.purge(origin, tuple(position for position, _ in entries))
         except OSError as error:
-            is_old = error.errno in (errno.EOPNOTSUPP, errno.EINVAL)
-            why = (
-                _CANNOT_PURGE if is_old else f"{error.strerror}: {_ADVICE.get(error.errno or 0, 'see `shoal status`')}"
-            )
+            why = f"{error.strerror}: {_ADVICE.get(error.errno or 0, 'see `shoal status`')}"
             raise UserError(f"trash: {os.fsdecode(origin)}: {why}") from error
         if texts := [text for code, text in results if code]:
             raise UserError(f"trash: {os.fsdecode(origin)}: an entry was not purged: {texts[0]}: ask an operator")

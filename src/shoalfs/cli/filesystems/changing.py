@@ -22,7 +22,6 @@ from shoalfs.base.filesystems import (
 )
 from shoalfs.base.limits import fill_bytes_max
 from shoalfs.base.method import Nothing
-from shoalfs.base.versions import FILESYSTEMS
 from shoalfs.cli.cluster import addresses
 from shoalfs.cli.cluster.installation import Installation
 from shoalfs.cli.filesystems import safeguards
@@ -37,7 +36,6 @@ from shoalfs.mds.client.roster import open_roster
 from shoalfs.mds.messages.membership import GET_GROUP, LEAVE, GetGroup, Leave
 from shoalfs.mds.messages.node_usage import GET_NODE_USAGE
 from shoalfs.mds.messages.roster import ENROL_PORT_OFFSET, GET_ROSTER
-from shoalfs.mds.messages.upgrades import GET_VERSIONS
 from shoalfs.process import filesystem_config
 from shoalfs.process.config import HostPort
 from shoalfs.process.progress import say
@@ -67,8 +65,6 @@ async def create(
     if len(table.further) + 1 >= FILESYSTEMS_MAX:
         raise UserError(f"a cluster has at most {FILESYSTEMS_MAX} filesystems: first remove one")
     async with operator_of(local.reach()) as operator:
-        if not FILESYSTEMS.is_in((await operator.leader.ask(GET_VERSIONS, Nothing())).cluster_version):
-            raise UserError("a second filesystem needs a finished upgrade: run `shoal cluster upgrade finish`")
         status = await ask_status(operator)
     await _check_machines(local, table, machines)
     await _check_share(local, table, FIRST, table.percent_of(FIRST) - percent)

@@ -2,23 +2,18 @@
 thread."""
 
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from typing import Any, Final
 
 import msgspec
-import trio
 
-from shoalfs.base.errors import ShoalError, UserError
 from shoalfs.base.limits import DISK_RESERVE_BYTES, SATURATED_PERCENT, STORE_FULL_PERCENT
 from shoalfs.base.method import Nothing
-from shoalfs.base.versions import NODE_USAGE
 from shoalfs.cli.readable import size
 from shoalfs.host.connection import Operator
 from shoalfs.host.operator_calls import ask_all
 from shoalfs.mds.messages import MdsStatus
 from shoalfs.mds.messages.node_usage import GET_NODE_USAGE, NodeUsage
 
-_HELLO_S: Final = 2.0
 _SCARCE_PERCENT: Final = STORE_FULL_PERCENT - 10
 _DISK_SCARCE_BYTES: Final = 2 * DISK_RESERVE_BYTES
 _INLINE_PERCENT_MIN: Final = 25  # of the store; with less, small files are not what fills it
@@ -27,19 +22,9 @@ Usages = Mapping[int, NodeUsage]
 
 
 async def ask(operator: Operator, found: MdsStatus, members: Mapping[int, bool]) -> dict[int, NodeUsage]:
-    """Ask the members that are up. Those of 0.9.0 are left out: they would log each request as refused."""
-    addresses: dict[int, str] = {}
-
-    async def add_if_new(node: int, address: str) -> None:
-        with trio.move_on_after(_HELLO_S), suppress(ShoalError, UserError):
-            if NODE_USAGE.is_in((await operator.network.hello(address)).version):
-                addresses[node] = address
-
-    async with trio.open_nursery() as nursery:
-        for node, address in found.raft.members:
-            if members.get(node):
-                nursery.start_soon(add_if_new, node, address)
-    return await ask_all(operator, dict(sorted(addresses.items())), GET_NODE_USAGE, Nothing())
+    """Ask the members that are up."""
+    addresses = {node: address for node, address in sorted(found.raft.members) if members.get(node)}
+    return await ask_all(operator, addresses, GET_NODE_USAGE, Nothing())
 
 
 def scarce_space(found: MdsStatus, usages: Usages) -> list[str]:

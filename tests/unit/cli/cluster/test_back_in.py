@@ -1,10 +1,8 @@
 """Which targets `--back-in` is for, and what it refuses."""
 
-from types import SimpleNamespace
-
 import pytest
 
-from shoalfs.base.errors import NotAllowed, UserError
+from shoalfs.base.errors import UserError
 from shoalfs.cli.cluster import absences
 from shoalfs.mds import messages as m
 
@@ -28,14 +26,3 @@ def test_time_needs_a_unit_and_has_a_limit():
     for text, why in (("60", "needs a unit"), ("01:00:00", "1h30m.*in place of colons"), ("8d", "at most 7d")):
         with pytest.raises(UserError, match=why):
             absences.back_in_ms(text)
-
-
-@pytest.mark.parametrize("is_leader_old", [False, True])
-async def test_unfinished_upgrade_is_named(is_leader_old):
-    async def ask(method, request):
-        if is_leader_old:
-            raise NotAllowed("operation 59 outside of a session is not for admin")
-        return SimpleNamespace(outcomes=[SimpleNamespace(code=NotAllowed.code)])
-
-    with pytest.raises(UserError, match="shoal cluster upgrade finish"):
-        await absences.announce(SimpleNamespace(leader=SimpleNamespace(ask=ask)), "a", targets(UP), 1)

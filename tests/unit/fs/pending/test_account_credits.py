@@ -11,13 +11,14 @@ from msgspec.structs import replace
 from shoalfs.base.errors import PosixError
 from shoalfs.base.limits import CLOSED_BYTES_MAX, MIB
 from shoalfs.base.method import Nothing
-from shoalfs.base.versions import Feature
 from shoalfs.fs.meta.step_records import Inherited, RecordedStep
 from shoalfs.fs.pending.queue.change_queue import step_of
 from shoalfs.fs.vfs.file_locks import FileLocks
 from shoalfs.mds import messages as m
 from shoalfs.mds.leader import quota_leases
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
+from shoalfs.mds.model import quota
+from shoalfs.mds.store.replay import rules_of
 from unit.fs.meta.test_metadata_cache import leased
 from unit.fs.pending import test_quota_leases
 from unit.fs.pending.test_quota_leases import ALICE, OF_ALICE, USERS, directory
@@ -244,7 +245,10 @@ async def test_full_quotas_of_others_do_not_end_the_steps(cluster):
 
 def shrink_overdraft(monkeypatch, size_bytes):
     """The leader refuses more, as in cluster version 15. Nor does setting a quota wait for any mount."""
-    monkeypatch.setattr("shoalfs.mds.model.quota.STRICT_QUOTAS", Feature("never", 1 << 30))
+    bound = quota._is_within_bound
+    monkeypatch.setattr(
+        quota, "_is_within_bound", lambda txn, context, one: bound(txn, replace(context, rules=rules_of(15)), one)
+    )
     for module in ("fs.data.account_credits", "mds.leader.quota_leases", "mds.model.quota"):
         monkeypatch.setattr(f"shoalfs.{module}.LARGE_CREDIT_BYTES_MAX", size_bytes)
     monkeypatch.setattr("shoalfs.mds.model.quota.OVERDRAFT_WITH_CREDIT_BYTES", 0)

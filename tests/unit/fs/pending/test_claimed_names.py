@@ -379,14 +379,7 @@ async def test_a_change_of_the_directory_follows_the_claimed_files(cluster, monk
         assert refused.value.errno == errno.EACCES
 
 
-def _without_serials(claims):
-    """As a mount of 0.9.0 reports after a handover."""
-    return [m.ClaimedName(one.request.parent, one.request.name, one.ino) for one in claims._queue.files.values()]
-
-
-@pytest.mark.parametrize("reported", [claimed_names.ClaimedNames.reported, _without_serials])
-async def test_claims_outlast_a_restart_of_the_leader(cluster, monkeypatch, reported):
-    monkeypatch.setattr(claimed_names.ClaimedNames, "reported", reported)
+async def test_claims_outlast_a_restart_of_the_leader(cluster, monkeypatch):
     async with shared(cluster, monkeypatch) as (one, two, directory):
         inos = [(await who.make(name, directory))[0] for who, name in ((one, b"one"), (two, b"two"))]
         await cluster.stop_mds()

@@ -11,7 +11,6 @@ from harness.in_process.metadata import bounded
 from harness.in_process.vfs_world import MDS, world
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import ROOT_INODE
-from shoalfs.base.versions import STRICT_QUOTAS
 from shoalfs.fs.vfs import trimming
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.leader_finder import LeaderFinder
@@ -96,26 +95,20 @@ async def move_into_a_quota(cluster, one, way, size_bytes):
     """Truncate a ragged file to one record. Returns the call that moves it into an account with this limit."""
     ino, number = await make_ragged(one.vfs, b"f")
     team = (await one.vfs.mkdir(ROOT, ROOT_INODE, b"team", 0o755)).ino
-    if way == "link":
-        source = (await one.vfs.mkdir(ROOT, ROOT_INODE, b"later", 0o755)).ino  # a link counts in the older directory
-        await one.vfs.rename(ROOT, ROOT_INODE, b"f", source, b"f", 0)
-    elif way == "exchange":
+    if way == "exchange":
         await one.write_file(b"g", b"", team)
     await one.vfs.files.fsync(number)
     await limit(cluster, size_bytes, *((m.AccountKind.USER, 7) if way == "chown" else (m.AccountKind.DIRECTORY, team)))
     await one.vfs.attributes.setattr(m.SetAttr(ROOT, ino, size_bytes=RECORD))
     return {
         "chown": partial(one.vfs.attributes.setattr, m.SetAttr(ROOT, ino, uid=7)),
-        "link": partial(one.vfs.link, ROOT, ino, team, b"g"),
         "rename": partial(one.vfs.rename, ROOT, ROOT_INODE, b"f", team, b"g", 0),
         "exchange": partial(one.vfs.rename, ROOT, team, b"g", ROOT_INODE, b"f", m.RenameFlags.EXCHANGE),
     }[way]
 
 
-@pytest.fixture(params=["chown", "link", "rename", "exchange"])
-def way(request, monkeypatch):
-    if request.param == "link":  # from that version on, no link enters a directory with a quota
-        monkeypatch.setattr("shoalfs.mds.model.store_format.NEWEST_VERSION", STRICT_QUOTAS.version - 1)
+@pytest.fixture(params=["chown", "rename", "exchange"])
+def way(request):
     return request.param
 
 

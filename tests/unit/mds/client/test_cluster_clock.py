@@ -25,7 +25,7 @@ class Machine:
 @pytest.mark.parametrize(("wrong_ns", "ahead_ns"), [(0, 0), (-3 * MS, -MS), (3 * MS, -MS), (EPOCH, -MS)])
 def test_a_right_clock_counts_and_a_wrong_one_does_not(wrong_ns, ahead_ns):
     machine = Machine(wrong_ns)
-    assert machine.ahead_ns == wrong_ns, "a leader of 0.9.0 does not tell its time"
+    assert machine.ahead_ns == wrong_ns, "a time of 0 is unknown"
     machine.renew()
     assert machine.ahead_ns == ahead_ns
 

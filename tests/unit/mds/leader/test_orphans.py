@@ -1,16 +1,13 @@
 """Files without a name are removed as fast as they come, in short steps, whichever of them are open."""
 
 import pytest
-from msgspec.structs import replace
 
 from harness.in_process.invented import InventedCluster
 from harness.in_process.metadata import ROOT, Metadata, command
-from shoalfs.base.versions import BULK_REAPING
 from shoalfs.mds import messages as m
 from shoalfs.mds.leader import background_plan
 from shoalfs.mds.ops.state_machine import Machine, OnDamage
 from shoalfs.mds.query import scans
-from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.bounds import BOUNDS
 
 
@@ -44,18 +41,6 @@ def test_each_pass_removes_thousands_with_few_commands():
     cluster, _ = with_orphans(8_000)
     assert [cluster.decide(cluster.rounds.reap_orphans()) for _ in range(2)] == [0, 32]
     assert (orphans(cluster), cluster.state.reaping) == ([], set())
-
-
-@pytest.mark.long
-def test_each_orphan_has_a_command_until_the_upgrade_is_finished():
-    cluster, _ = with_orphans(8_000)
-    with cluster.store.write() as txn:
-        older = replace(records.FORMAT.require(txn, keys.FORMAT), cluster_version=BULK_REAPING.version - 1)
-        records.FORMAT.store(txn, keys.FORMAT, older)
-    cluster.machine = Machine(cluster.store, OnDamage.STOP)
-    before = cluster.machine.applied_index
-    assert [cluster.decide(cluster.rounds.reap_orphans()) for _ in range(3)] == [0, 4_000, 4_000]
-    assert cluster.machine.applied_index - before >= 8_000 // 200
 
 
 def test_large_orphan_takes_several_passes_and_cannot_be_opened(monkeypatch):

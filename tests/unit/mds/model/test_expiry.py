@@ -7,7 +7,6 @@ import pytest
 from harness.in_process.metadata import ALICE, BOB, ROOT, SECOND_NS, Metadata, command, contents
 from shoalfs.base.errors import NotAllowed, PosixError
 from shoalfs.base.ids import ROOT_INODE
-from shoalfs.base.versions import SCRATCH_RULES
 from shoalfs.mds import messages as m
 from shoalfs.mds.grants import commands, requests
 from shoalfs.mds.grants.reach import Reach, RestrictedClient
@@ -204,7 +203,7 @@ def test_pass_reads_a_bounded_number_of_rows_and_ends_where_the_tree_has_left(md
 
 
 def test_version_before_refuses_rules_and_ignores_uses(monkeypatch):
-    monkeypatch.setattr(store_format, "NEWEST_VERSION", SCRATCH_RULES.version - 1)
+    monkeypatch.setattr(store_format, "NEWEST_VERSION", 15)
     md = Metadata()
     md.do(m.SetScratch(top := md.mkdir(b"top").ino, True), session=0)
     for request in (m.ScratchRule(top, DAY_MS), m.CountTime(0), m.WatchInodes((top,))):

@@ -11,7 +11,6 @@ from harness.in_process.mending import Desk
 from harness.in_process.metadata import ALICE, BOB, ROOT, Metadata, command
 from shoalfs.base.errors import NotAllowed, PosixError
 from shoalfs.base.ids import ROOT_INODE
-from shoalfs.base.versions import REMOVALS
 from shoalfs.mds import messages as m
 from shoalfs.mds.grants import commands, replies, requests
 from shoalfs.mds.grants.reach import Reach, RestrictedClient
@@ -297,7 +296,7 @@ def test_entries_of_version_14_store_no_remover(md):
 def test_cluster_of_version_15_stores_no_links_and_notes_no_purges(md):
     with md.store.write() as txn:
         made = records.FORMAT.require(txn, keys.FORMAT)
-        records.FORMAT.store(txn, keys.FORMAT, replace(made, cluster_version=REMOVALS.version - 1))
+        records.FORMAT.store(txn, keys.FORMAT, replace(made, cluster_version=15))
     md.machine = Machine(md.store, OnDamage.REFUSE)
     ino = linked(md, b"link")
     for name in (b"link", b"first"):

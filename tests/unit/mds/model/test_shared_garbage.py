@@ -5,7 +5,6 @@ import pytest
 from harness.in_process.metadata import ROOT, Metadata
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.limits import MIB
-from shoalfs.base.versions import SHARED_GARBAGE
 from shoalfs.mds import messages as m
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model import store_format
@@ -51,5 +50,5 @@ def test_chunk_of_scratch_files_alone_does_not_count(how):
 
 
 def test_entries_of_the_version_before_apply_as_they_did(monkeypatch):
-    monkeypatch.setattr(store_format, "NEWEST_VERSION", SHARED_GARBAGE.version - 1)
+    monkeypatch.setattr(store_format, "NEWEST_VERSION", 15)
     assert garbage_after(["ordinary", "scratch"], REAPS["one by one"]) == (False, True, 0)

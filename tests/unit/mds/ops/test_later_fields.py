@@ -1,4 +1,4 @@
-"""Fields that messages have gained since 0.9.0 leave no trace in a store while its nodes may be of that release."""
+"""Fields that messages have gained leave no trace in the log entries of older cluster versions."""
 
 import msgspec
 import pytest
@@ -12,6 +12,7 @@ from shoalfs.mds import messages as m
 from shoalfs.mds.messages.grants import ChangeGrants
 from shoalfs.mds.ops.invalidation import touched_by
 from shoalfs.mds.ops.state_machine import Machine, OnDamage
+from shoalfs.mds.ops.write_set import WriteSet
 from shoalfs.mds.store import keys, records
 
 INODE_FIELDS = 32  # in 0.9.0, as all numbers of fields here
@@ -69,16 +70,15 @@ def applied(version, request, fields, *, as_step=False):
 )
 def test_later_fields_of_a_request_are_skipped_whatever_they_hold(asked, known, as_step, later):
     fields = astuple(asked)[:known]
-    outcome, rows = applied(OLDEST_VERSION, asked, fields, as_step=as_step)
+    outcome, rows = applied(15, asked, fields, as_step=as_step)
     assert not outcome.code, outcome
-    assert applied(OLDEST_VERSION, asked, fields + later, as_step=as_step) == (outcome, rows)
+    assert applied(15, asked, fields + later, as_step=as_step) == (outcome, rows)
 
 
-@pytest.mark.parametrize(
-    ("asked", "known", "as_step"),
-    [*((*one, False) for one in (*REQUESTS[:2], *REQUESTS[5:7])), *((*one, True) for one in REQUESTS[:2])],
-)
-def test_request_whose_later_field_is_skipped_recalls_the_same_leases(asked, known, as_step):
+@pytest.mark.parametrize("as_step", [False, True])
+def test_request_whose_later_field_is_skipped_recalls_the_same_leases(as_step):
+    asked = m.CommitInline(FILE, (m.Patch(0, b"data"),))
+
     def touched(fields):
         sent = command(fields, op=OP_OF[type(asked)])
         if as_step:  # the second step does not decode, so each is looked at alone
@@ -86,9 +86,8 @@ def test_request_whose_later_field_is_skipped_recalls_the_same_leases(asked, kno
         with cluster(OLDEST_VERSION).store.read() as txn:
             return touched_by(txn, [sent])
 
-    fields = astuple(asked)[:known]
-    assert touched((*fields, "unknown")) == touched(fields)
-    assert touched(fields).names
+    fields = astuple(asked)[: asked.__struct_fields__.index("keeps_set_id")]
+    assert touched((*fields, "unknown")) == touched(fields) != WriteSet()
 
 
 @pytest.mark.parametrize(("asked", "known"), REQUESTS)
@@ -105,7 +104,7 @@ def test_commit_keeps_set_id_bits_only_once_all_nodes_would(version, mode):
 
 @pytest.mark.parametrize("asked", WITH_INODES)
 def test_recorded_reply_has_inodes_as_0_9_0_encodes_them(asked):
-    md = cluster(OLDEST_VERSION)
+    md = cluster(15)
     md.do(asked)
     with md.store.read() as txn:
         reply = msgspec.msgpack.decode(records.RECORDED.require(txn, keys.slot(md.session, 0)).outcome.body)

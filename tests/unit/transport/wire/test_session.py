@@ -149,16 +149,16 @@ def test_versions_without_one_in_common_are_refused_with_both_ranges():
         pair(Hello(5, newest=92), Hello(93, newest=94))
 
 
-FINISH = r"upgrade the cluster to 0\.9\.0 first, and run its `shoal cluster upgrade finish`"
+FINISH = r"upgrade the cluster to 0\.10\.0 first, and run its `shoal cluster upgrade finish`"
 
 
 @pytest.mark.parametrize(
     ("dialler", "role", "way"),
     [(True, "mds", FINISH), (False, "chunkserver", FINISH), (False, "client", "install the newer release")],
 )
-@pytest.mark.parametrize(("fields", "release"), [(6, "before 0.2.0"), (8, "0.8.0")])
+@pytest.mark.parametrize(("fields", "release"), [(6, "before 0.2.0"), (8, "0.9.0")])
 def test_a_peer_before_the_previous_release_learns_how_to_upgrade(dialler, role, way, fields, release):
-    sent = msgspec.structs.astuple(Hello(5, role=role, release="0.8.0", newest=14))[:fields]
+    sent = msgspec.structs.astuple(Hello(5, role=role, release="0.9.0", newest=15))[:fields]
     with pytest.raises(VersionMismatch, match=rf"shoalfs {release}.*: {way}"):
         receive(new_session(Hello(), {}, dialler=dialler), encode_head(Kind.HELLO, msgspec.msgpack.encode(sent)))
 

@@ -7,7 +7,7 @@ from typing import NamedTuple, Protocol
 
 import msgspec
 
-from shoalfs.base.errors import PosixError, UnknownMethod
+from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import READDIR_ENTRIES_MAX
 from shoalfs.cli.commands.quotas.trees import Place
@@ -40,10 +40,7 @@ class FromLeader:
         self._leader = leader
 
     async def status(self, directory: Place) -> m.ScratchStatus:
-        try:
-            return await self._leader.ask(m.GET_SCRATCH, m.GetScratch(InodeId(directory.ino)))
-        except UnknownMethod:  # a leader of the release before has no rules
-            return m.ScratchStatus()
+        return await self._leader.ask(m.GET_SCRATCH, m.GetScratch(InodeId(directory.ino)))
 
     async def page(self, directory: Place, cookie: int) -> m.Listing:
         request = m.ReadDir(m.ROOT_CREDENTIALS, InodeId(directory.ino), cookie, READDIR_ENTRIES_MAX, is_as_stored=True)

@@ -17,8 +17,6 @@ from shoalfs.base import values
 from shoalfs.base.errors import NotAllowed, PosixError, ShoalError, UserError
 from shoalfs.base.ids import ROOT_INODE, InodeId
 from shoalfs.base.limits import MIB
-from shoalfs.base.method import Nothing
-from shoalfs.base.versions import SCRATCH_RULES
 from shoalfs.cli import readable
 from shoalfs.cli.commands.quotas.accounts import Subject, at_path, names_of
 from shoalfs.cli.commands.quotas.expiring import FromLeader, FromMount, Source, files_below
@@ -29,7 +27,6 @@ from shoalfs.host import mount_attributes, typed_paths, usable_mounts
 from shoalfs.host.connection import Operator, Reach, call
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.quotas import QuotaClient
-from shoalfs.mds.messages.upgrades import GET_VERSIONS
 from shoalfs.process.progress import say
 
 app = typer.Typer(rich_markup_mode=None)
@@ -198,9 +195,6 @@ async def _rule_of(operator: Operator, account: m.Account) -> m.ScratchRule:
 async def _check_cluster(operator: Operator, path: str, rule: m.ScratchRule, old: m.ScratchRule) -> None:
     """Refuse a rule before the directory changes at all. Raises UserError."""
     status = await operator.leader.ask(m.STATUS, m.GetStatus())
-    if not SCRATCH_RULES.is_in((await operator.leader.ask(GET_VERSIONS, Nothing())).cluster_version):
-        remedy = "run `shoal cluster upgrade finish` first"
-        raise UserError(f"scratch set: {path}: the cluster's version has no expiry and no job quotas: {remedy}")
     if rule.expire_ms not in (0, old.expire_ms) and not status.upkeep.trash_retention_ms:
         remedy = "run `shoal trash retention 7d` first"
         raise UserError(f"scratch set: {path}: expired files go to the trash, and the cluster has none: {remedy}")

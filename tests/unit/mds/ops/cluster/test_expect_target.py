@@ -8,7 +8,6 @@ import pytest
 from harness.in_process.metadata import Metadata
 from shoalfs.base.errors import NotAllowed, PosixError
 from shoalfs.base.limits import BACK_IN_MS_MAX
-from shoalfs.base.versions import PLANNED_STOPS
 from shoalfs.mds import messages as m
 from shoalfs.mds.model import store_format
 from shoalfs.mds.store import keys
@@ -54,8 +53,8 @@ def test_bad_announcement_is_refused(target, within_ms, code):
     assert raised.value.errno == code
 
 
-def test_before_the_upgrade_is_finished_targets_are_stored_as_before(monkeypatch):
-    monkeypatch.setattr(store_format, "NEWEST_VERSION", PLANNED_STOPS.version - 1)
+def test_entries_of_version_15_store_targets_as_before(monkeypatch):
+    monkeypatch.setattr(store_format, "NEWEST_VERSION", 15)
     md = with_targets()
     with pytest.raises(NotAllowed):
         md.do(m.ExpectTarget(1, 5_000), session=0)

@@ -17,7 +17,6 @@ from shoalfs.base.errors import (
 )
 from shoalfs.base.ids import ROOT_INODE, InodeId, PoolId, TargetId, chunk_id
 from shoalfs.base.limits import CREATE_EXTENTS_MAX, TIME_NS_MAX
-from shoalfs.base.versions import SHOWN_TIMES
 from shoalfs.mds import messages as m
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.ops.invalidation import touched_by
@@ -244,7 +243,7 @@ def test_a_claim_gives_the_directory_its_mtime_alone(before, claimed_ns, mtime_n
 
 @pytest.mark.parametrize(("before", "after"), [((1, 2), (5, 5)), ((7, 7), (7, 7)), ((1, 7), (5, 7))])
 def test_a_claimed_file_gives_the_directory_the_time_of_its_call(before, after):
-    assert directory_times(None, 5, before, 9, in_version(SHOWN_TIMES.version)) == after
+    assert directory_times(None, 5, before, 9, in_version(16)) == after
 
 
 def test_an_empty_file_has_them_too(md, ino):

@@ -70,7 +70,7 @@ class History:
         md.do(m.SetXattr(ROOT, self.parents[-1], b"trusted.shoal.pool", b"coded"))
         md.do(m.SetXattr(ROOT, self.parents[2], m.ACL_DEFAULT, ACL))
         md.do(m.SetScratch(self.parents[-2], True), session=0)
-        if has_change_log and version >= OLDEST_VERSION:
+        if has_change_log and version >= 15:
             md.do(SetChangeLog(3_600, 1 << 30), session=0)
             md.do(TendChangeLog(), session=0)
         self.map = md.map()
@@ -173,7 +173,7 @@ class History:
             made[-1] = step(m.SetAttr(ROOT, parents[0], mode=0o2777), parents[0])
         broken = replace(made[at := self.rng.randrange(length)], body=msgspec.Raw(b"\x90"))
         made[at] = self.seldom(made[at], broken, made[at - 1])
-        if self.in_bulk and (self.version == NEWEST_VERSION or (self.packs_early and next(self.serials) % 4 == 0)):
+        if self.in_bulk and (self.version >= 16 or (self.packs_early and next(self.serials) % 4 == 0)):
             made = packed_files.packed(made)
         return command(m.Steps(tuple(made)), slot=next(self.serials) % 3, seq=next(self.md.seq))
 
@@ -184,7 +184,7 @@ class History:
         account = m.Account(*pick([*owners, *((kinds.DIRECTORY, ino) for ino in self.parents)]))
         with self.md.store.read() as txn:
             used = usage.load(txn, quota.key_of(txn, account))
-        if account.kind is not kinds.DIRECTORY and self.version >= OLDEST_VERSION and pick([False, True]):
+        if account.kind is not kinds.DIRECTORY and self.version >= 15 and pick([False, True]):
             account = m.Account(account.kind, m.DEFAULT_ID)
         more = pick(range(-length // 2, length // 2 + 1))
         soft = max(1, used.size_bytes + 10 * more), max(1, used.inodes + more)
@@ -270,7 +270,7 @@ def compare(monkeypatch, in_runs, singly, lengths):
 
 @pytest.mark.in_ci("0-17", "3-15", "6-11", "15-17")
 @pytest.mark.long
-@pytest.mark.parametrize("version", [NEWEST_VERSION, OLDEST_VERSION, 11])
+@pytest.mark.parametrize("version", [NEWEST_VERSION, 15, 11])
 @pytest.mark.parametrize("seed", [0, 3, 6, 15])
 def test_short_runs_equal_single_operations(seed, version, monkeypatch):
     histories = History(seed, version), History(seed, version, in_bulk=False)
@@ -292,22 +292,22 @@ def test_packed_files_equal_single_operations(seed, monkeypatch):
 )
 def test_runs_of_every_length_equal_single_operations(seed, tmp_path, monkeypatch):
     """The runs are applied to LMDB, as a node does it."""
-    version = OLDEST_VERSION if seed >= 16 and seed % 3 else NEWEST_VERSION
+    version = 15 if seed >= 16 and seed % 3 else NEWEST_VERSION
     with closing(LmdbStore.open(str(tmp_path / "store"))) as store:
         store.commits_later = True
         histories = History(seed, version, store), History(seed, version, in_bulk=False)
         together = compare(monkeypatch, *histories, range(1 + seed, m.STEPS_TOGETHER_MAX + 1, SEEDS))
     assert min(together[m.Op.CREATE], together[m.Op.UNLINK]) > 50
-    assert (histories[0].reaped and together[m.NEW_FILES]) or version == OLDEST_VERSION
+    assert (histories[0].reaped and together[m.NEW_FILES]) or version == 15
 
 
 @pytest.mark.release
 @pytest.mark.timeout(900)
 def test_previous_release_reaches_the_same_rows_until_the_upgrade_is_finished(tmp_path):
-    """It applies the same entries, among them NEW_FILES that come too early."""
+    """It applies the same entries, also those of version 15, in which NEW_FILES come too early."""
     logs, wanted = [], []
     for seed in range(16):
-        history, entries = History(seed, OLDEST_VERSION), []
+        history, entries = History(seed, OLDEST_VERSION if seed % 4 else 15), []
         before, md, apply = contents(history.md.store), history.md, history.md.apply
         md.apply = lambda data, entries=entries, apply=apply: entries.append(data) or apply(data)
         history.packs_early = True

@@ -13,7 +13,6 @@ from harness.in_process.metadata import ROOT, Metadata, command, contents
 from shoalfs.base.errors import BadMessage, StaleReceipt
 from shoalfs.base.ids import ROOT_INODE, chunk_id
 from shoalfs.base.limits import COMMAND_OVERHEAD_BYTES, MIB
-from shoalfs.base.versions import OLDEST_VERSION
 from shoalfs.mds import messages as m
 from shoalfs.mds.leader import quota_leases
 from shoalfs.mds.messages.packed_files import PACKED_MIN, files_in, packed, unpacked
@@ -156,8 +155,8 @@ def test_packed_files_count_towards_the_steps_of_a_command(md):
         md.do(m.Steps((*packed(steps[:100]), *packed(steps[100:]))))
 
 
-def test_it_is_refused_before_the_upgrade_is_finished():
-    md = History(0, OLDEST_VERSION).md
+def test_it_is_refused_in_entries_of_version_15():
+    md = History(0, 15).md
     (outcome,) = md.do(m.Steps(tuple(packed(creates(md, 8))))).outcomes
     assert outcome.code == BadMessage.code
 

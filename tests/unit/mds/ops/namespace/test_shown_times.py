@@ -2,7 +2,6 @@
 
 import pytest
 
-from shoalfs.base.versions import SHOWN_TIMES
 from shoalfs.mds import messages as m
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.model import store_format
@@ -14,7 +13,7 @@ pytestmark = pytest.mark.parametrize("is_on", [False, True])
 
 @pytest.fixture
 def md(monkeypatch, is_on):
-    monkeypatch.setattr(store_format, "NEWEST_VERSION", SHOWN_TIMES.version - (not is_on))
+    monkeypatch.setattr(store_format, "NEWEST_VERSION", 16 - (not is_on))
     return Metadata()
 
 
@@ -35,7 +34,7 @@ def test_only_the_first_bytes_of_a_file_keep_its_ctime(md, is_on):
 
 
 def test_times_rise_while_the_leaders_clock_is_behind(md, is_on, monkeypatch):
-    version = SHOWN_TIMES.version - (not is_on)
+    version = 16 - (not is_on)
     first = md.mkdir(b"first")
     monkeypatch.setattr(
         "harness.in_process.metadata.encode_entry",
