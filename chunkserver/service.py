@@ -333,7 +333,7 @@ class ChunkService:
             for target in targets:
                 nursery.start_soon(ask, target)
         living = [statuses[target.uuid] for target in targets if target.uuid in statuses]
-        dead = [TargetStatus(TargetId(0), b"", path, 0, 0, 0, 0, 0, 0, reason) for path, reason in left_out.items()]
+        dead = [TargetStatus(TargetId(0), b"", path, 0, 0, 0, 0, 0, 0, one.reason) for path, one in left_out.items()]
         self.rpc.collect()
         counters = self.rpc.counters + self._forwarder.counters
         for target in targets:

@@ -35,6 +35,7 @@ from shoalfs.mds.messages import (
     CopyOrder,
     Heartbeat,
     HeartbeatReply,
+    Remedy,
     ScrubOrder,
     ScrubReport,
     Target,
@@ -81,6 +82,7 @@ class Condition(NamedTuple):
     reads: int = 0
     writes: int = 0
     stored_bytes: int | None = None
+    remedy: Remedy = Remedy.RESTART
 
 
 @dataclass(eq=False)
@@ -200,6 +202,7 @@ class ReportState:
             used_bytes=condition.used_bytes,
             chunks=condition.chunks,
             failed=condition.failed,
+            remedy=condition.remedy,
             deleted=tuple(islice(member.deleted, DELETED_REPORTED_MAX // deleters)),
             inventory=encoded_ids(inventory),
             inventory_after=part.after,
@@ -307,16 +310,18 @@ class ReportState:
         return chunk in damaged
 
 
-def reports_of_absent(node: str, known: Iterable[Target], absent: Mapping[bytes, str]) -> tuple[TargetReport, ...]:
+def reports_of_absent(
+    node: str, known: Iterable[Target], absent: Mapping[bytes, tuple[str, Remedy]]
+) -> tuple[TargetReport, ...]:
     """Report as failed the targets that this server should have and cannot open.
 
-    ``absent`` has the reasons by uuid. That is so that the cluster does not wait for them, and operators see them. Only
-    for those that the cluster map has here.
+    ``absent`` has the reason and the remedy by uuid. So the cluster does not wait for them, and operators see them.
+    Only for those that the cluster map has here.
     """
     return tuple(
-        TargetReport(target.id, target.epoch, target.capacity_bytes, 0, 0, failed=absent[target.uuid])
+        TargetReport(target.id, target.epoch, target.capacity_bytes, 0, 0, failed=failure[0], remedy=failure[1])
         for target in known
-        if target.uuid in absent and target.node == node
+        if (failure := absent.get(target.uuid)) and target.node == node
     )
 
 

@@ -86,7 +86,7 @@ class UsageReports:
         answered, the inventory is collected again."""
         said = self._said[target.uuid]
         self._said[target.uuid] = said._replace(part=None, inventory=(), hashes=b"")
-        return said._replace(failed=target.failed, scrub=self._scrub_report(target.uuid))
+        return said._replace(failed=target.failed, remedy=target.remedy, scrub=self._scrub_report(target.uuid))
 
     def begin_life(self, uuid: bytes) -> None:
         """The target has registered: drop the inventory that was collected before."""

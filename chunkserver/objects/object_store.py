@@ -110,6 +110,10 @@ class ObjectStore:
         return self._staging.failed or self.withdrawn or self._bucket.away or self._ownership.vanished
 
     @property
+    def has_disk_failed(self) -> bool:
+        return self._staging.has_disk_failed
+
+    @property
     def given_up(self) -> str:
         return self._staging.given_up
 

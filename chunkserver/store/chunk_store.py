@@ -429,6 +429,10 @@ class ChunkStore:
         if reason := self.failed or self.given_up:
             raise TargetDown(f"{self.path} is out of service: {reason}")
 
+    @property
+    def has_disk_failed(self) -> bool:
+        return bool(self.failed)
+
     def give_up(self, reason: str) -> None:
         """Begin nothing more that changes the target. This is not recorded on disk: the disk hangs, and has lost
         nothing by that. Does not wait."""

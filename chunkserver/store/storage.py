@@ -45,7 +45,11 @@ class Storage(Protocol):
     """The store of one target's chunks.
 
     ``failed``: why nothing is written now. ``given_up``: the same, but its caller has decided it.
+    ``has_disk_failed``: the reason is a local disk.
     """
+
+    @property
+    def has_disk_failed(self) -> bool: ...
 
     @property
     def given_up(self) -> str: ...

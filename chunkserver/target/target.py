@@ -62,7 +62,7 @@ from shoalfs.chunkserver.store.target_dir import ScrubFile
 from shoalfs.chunkserver.target.job_queue import JobQueue
 from shoalfs.chunkserver.target.joined_reads import JoinedReads
 from shoalfs.chunkserver.target.sharing import Sharing
-from shoalfs.mds.messages import Receipt
+from shoalfs.mds.messages import Receipt, Remedy
 from shoalfs.transport.rpc.threads import Threads
 from shoalfs.transport.waiting import Bell
 
@@ -177,6 +177,13 @@ class Target:
     def failed(self) -> str:
         """Why the target accepts no changes; empty while it does."""
         return self._store.failed or self._store.given_up
+
+    @property
+    def remedy(self) -> Remedy:
+        """What an operator has to do about ``failed``."""
+        if self._store.failed:
+            return Remedy.RESTART if self._store.has_disk_failed else Remedy.AS_STATED
+        return Remedy.WAIT if self._store.given_up else Remedy.RESTART
 
     @property
     def media(self) -> str:

@@ -34,7 +34,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 import trio
 
@@ -52,7 +52,7 @@ from shoalfs.chunkserver.store import faults
 from shoalfs.chunkserver.store.chunk_store import ChunkStore
 from shoalfs.chunkserver.store.disk import Disk
 from shoalfs.chunkserver.store.index import IndexDamaged
-from shoalfs.chunkserver.store.io_watchdog import NO_ANSWER, DiskHangs, Watch, in_time
+from shoalfs.chunkserver.store.io_watchdog import DiskHangs, Watch, in_time
 from shoalfs.chunkserver.store.storage import Storage
 from shoalfs.chunkserver.store.target_dir import TargetInUse, check_owner, target_in
 from shoalfs.chunkserver.target.object_targets import ObjectTargets
@@ -60,7 +60,7 @@ from shoalfs.chunkserver.target.target import DISK_THREADS_PER_TARGET, OBJECT_TH
 from shoalfs.chunkserver.target.target_list import AddedTarget, AddedTargets
 from shoalfs.chunkserver.target.target_locations import TargetLocations, TargetMissing
 from shoalfs.chunkserver.target.target_options import TargetOptions, requested
-from shoalfs.mds.messages import BEING_OPENED
+from shoalfs.mds.messages import BEING_OPENED, Remedy
 from shoalfs.transport.rpc.service import Call
 
 _log: Final = logging.getLogger("shoal.chunkserver.target_manager")
@@ -69,6 +69,24 @@ _SEARCH_S: Final = 3.0  # between two searches for a missing target
 _CALM_S: Final = 2.0  # a disk that hung has to answer for this long; twice as long after each further hang
 _CALM_S_MAX: Final = 300.0  # less than the time after which its data is re-replicated
 _FORGET_HANG_S: Final = 3600.0
+
+
+class Failure(NamedTuple):
+    """Why a target is not served, and what an operator has to do."""
+
+    reason: str
+    remedy: Remedy = Remedy.AS_STATED
+
+
+def _failure_of(cause: Target | Exception) -> Failure:
+    match cause:
+        case Target():
+            return Failure(cause.failed, cause.remedy)
+        case DiskHangs():
+            return Failure(str(cause), Remedy.WAIT)
+        case UserError() | TargetDown():
+            return Failure(str(cause))
+    return Failure(str(cause), Remedy.RESTART)
 
 
 @dataclass(eq=False)
@@ -81,12 +99,12 @@ class TargetSet:
     """
 
     living: dict[bytes, Target] = field(default_factory=dict)
-    dead: dict[str, str] = field(default_factory=dict)
+    dead: dict[str, Failure] = field(default_factory=dict)
     last: dict[str, bytes] = field(default_factory=dict)
     changed: trio.Event = field(default_factory=trio.Event)
 
     @property
-    def absent(self) -> dict[bytes, str]:
+    def absent(self) -> dict[bytes, Failure]:
         """Targets that this server should have and does not, with the reason."""
         return {
             uuid: self.dead[path] for path, uuid in self.last.items() if path in self.dead and uuid not in self.living
@@ -176,7 +194,7 @@ class TargetManager:
         ]
         done, get_done = trio.open_memory_channel[_Start](len(starts))
         for start in starts:
-            self._note_absent(start.options.path, BEING_OPENED)
+            self._note_absent(start.options.path, Failure(BEING_OPENED))
             self._nursery.start_soon(self._open_at_start, start, done)
         deadline = trio.current_time() + OPEN_TIMEOUT_MS / 1000
         for _ in starts:
@@ -193,7 +211,7 @@ class TargetManager:
             if start.target is not None:
                 self._serve(start.target)
         if starts and not self.targets.living and not any(start.is_missed for start in starts):
-            path, reason = next(iter(self.targets.dead.items()))
+            path, (reason, _) = next(iter(self.targets.dead.items()))
             raise UserError(f"no target can be opened; the first: {path}: {reason}")
 
     async def _open_at_start(self, start: _Start, done: trio.MemorySendChannel[_Start]) -> None:
@@ -204,13 +222,13 @@ class TargetManager:
             target = await self._take_in(options)
         except UserError as error:
             if start.is_late or isinstance(error, TargetInUse):
-                self._leave_out(options.path, str(error))
+                self._leave_out(options.path, _failure_of(error))
                 if _may_pass(error):
                     self._nursery.start_soon(self._search, start)
             else:
                 start.mistake = error
         except (TargetDown, OSError, IndexDamaged) as error:
-            self._leave_out(options.path, str(error))
+            self._leave_out(options.path, _failure_of(error))
             if _may_pass(error):
                 start.hanging = error.watch if isinstance(error, DiskHangs) else None
                 start.is_missed = start.hanging is None
@@ -272,7 +290,7 @@ class TargetManager:
                     continue  # another attempt would only leave another thread behind
                 where = start.options.objects
                 if where is not None and (reason := await self._buckets.is_free(path, where)):
-                    self.targets.dead[path] = reason
+                    self.targets.dead[path] = Failure(reason)
                     continue
                 async with self._changing:
                     if path in self.targets.dead and not await self._is_found(start):
@@ -287,19 +305,19 @@ class TargetManager:
             with trio.CancelScope(shield=True):  # a target that was opened must be served
                 self._serve(await self._take_in(start.options))
         except (UserError, ShoalError, OSError, IndexDamaged) as error:
-            if str(error) != self.targets.dead[path]:
-                self._leave_out(path, str(error))
+            if str(error) != self.targets.dead[path].reason:
+                self._leave_out(path, _failure_of(error))
             start.hanging = error.watch if isinstance(error, DiskHangs) else None
             return _may_pass(error)
         _log.info("%s is there again and served", path)
         return True
 
-    def _leave_out(self, path: str, reason: str) -> None:
-        _log.error("target %s is not opened: %s", path, reason)
-        self._note_absent(path, reason)
+    def _leave_out(self, path: str, failure: Failure) -> None:
+        _log.error("target %s is not opened: %s", path, failure.reason)
+        self._note_absent(path, failure)
 
-    def _note_absent(self, path: str, reason: str) -> None:
-        self.targets.dead[path] = reason
+    def _note_absent(self, path: str, failure: Failure) -> None:
+        self.targets.dead[path] = failure
         if (uuid := self._places.uuid(path)) is not None:
             self.targets.last[path] = uuid
 
@@ -367,7 +385,7 @@ class TargetManager:
         _log.warning(
             "%s: another directory is in the place of the failed target %d: closing that", target.path, target.id
         )
-        self._note_absent(target.path, target.failed)
+        self._note_absent(target.path, _failure_of(target))
         self._nursery.start_soon(self._close, target)
 
     async def _add_standby(self, options: TargetOptions, owned: str) -> bytes:
@@ -375,7 +393,7 @@ class TargetManager:
         uuid = self._buckets.uuid(options.path)
         await trio.to_thread.run_sync(self._write_down, options, uuid)
         if options.path not in self.targets.dead:
-            self.targets.dead[options.path] = owned
+            self.targets.dead[options.path] = Failure(owned)
             self._nursery.start_soon(self._search, _Start(options))
         return uuid
 
@@ -425,7 +443,7 @@ class TargetManager:
 
     def may_reopen(self, target: Target) -> bool:
         """Whether its disk hung, and has answered for long enough since, without an error."""
-        if not target.failed.startswith(NO_ANSWER) or target.is_stalled:
+        if target.remedy is not Remedy.WAIT or target.is_stalled:
             return False
         return trio.current_time() - target.hung_s >= self._calm_s(target.uuid)
 
@@ -438,18 +456,18 @@ class TargetManager:
         self._hangs[uuid] = trio.current_time(), min(2 * self._calm_s(uuid), _CALM_S_MAX)
         target, options = self.targets.living.pop(uuid), self._open[uuid].options
         _log.warning("%s: its disk answers again: reopening the target", target.path)
-        self.targets.dead[options.path], self.targets.last[options.path] = BEING_OPENED, uuid
+        self.targets.dead[options.path], self.targets.last[options.path] = Failure(BEING_OPENED), uuid
         self.targets.note_change()
         self._nursery.start_soon(self._reopen, target, options)
 
     async def _reopen(self, target: Target, options: TargetOptions) -> None:
         with trio.CancelScope(shield=True):
             while not await target.stop() and not self._ending:  # it hangs again; closed now, it would stay locked
-                self.targets.dead[options.path] = target.failed
+                self.targets.dead[options.path] = _failure_of(target)
                 await trio.sleep(target.watch.look_s)
             await self._close(target)
-        if options.objects is None and not target.failed.startswith(NO_ANSWER):
-            self._leave_out(options.path, target.failed)  # one of its last calls has failed
+        if options.objects is None and target.remedy is not Remedy.WAIT:
+            self._leave_out(options.path, _failure_of(target))  # one of its last calls has failed
             return
         same = AddedTarget(options.path, target.uuid.hex(), options.size_limit_bytes, options.objects)
         await self._search(_Start(options, same, hanging=target.watch))
@@ -463,7 +481,7 @@ class TargetManager:
 
     async def _stand_by(self, target: Target) -> None:
         options = self._open[target.uuid].options
-        self.targets.dead[options.path] = target.withdrawn
+        self.targets.dead[options.path] = Failure(target.withdrawn)
         async with self._changing:
             with trio.CancelScope(shield=True):
                 await self._close(target)
@@ -490,7 +508,9 @@ class TargetManager:
                             "%s: cannot remove %s from the list of targets: %s", self._added.path, target.path, error
                         )
             if not was_added:
-                self.targets.dead[target.path] = "was removed from the cluster: take it out of the configuration"
+                self.targets.dead[target.path] = Failure(
+                    "was removed from the cluster: take it out of the configuration"
+                )
             target.refuse(refusal)
         _log.warning("%s was removed from the cluster: no longer served", target.path)
 

@@ -125,7 +125,7 @@ async def _make_realm(leader: LeaderFinder, root: InodeId, path: bytes, progress
         if not await walk.mark():
             await walk.send((), is_last=True)
             return
-    raise PosixError(errno.EBUSY, "its names keep changing: repeat the command when less is renamed there")
+    raise PosixError(errno.EAGAIN, "its names keep changing: repeat the command when less is renamed there")
 
 
 class _Links:

@@ -222,6 +222,7 @@ class Heartbeats:
                 *rates(t, now_ms),
                 u.waiting_peers,
                 u.used_bytes if u.stored_bytes is None else u.stored_bytes,
+                u.remedy,
             )
             for t in index.targets
             if (u := self._state.targets.usage(t)) is not None

@@ -7,7 +7,7 @@ import msgspec
 from shoalfs.base.ids import ChunkId, InodeId, PgId, PoolId, SessionId, TargetId
 from shoalfs.base.method import Message
 from shoalfs.mds.messages.cluster import ApplyRepair, Upkeep
-from shoalfs.mds.messages.heartbeat import ScrubReport
+from shoalfs.mds.messages.heartbeat import Remedy, ScrubReport
 from shoalfs.mds.messages.history import SnapshotStatus
 from shoalfs.mds.messages.records import ClusterMap, Extent
 from shoalfs.mds.messages.sessions import SlowTarget
@@ -45,6 +45,7 @@ class TargetUsage(Message, frozen=True):
     writes_per_s: int = 0
     waiting_peers: int = 0  # of its server, see Heartbeat
     stored_bytes: int = 0  # the part of ``used_bytes`` that is chunks
+    remedy: Remedy = Remedy.RESTART  # for ``failed``
 
 
 class SessionInfo(Message, frozen=True):

@@ -1,5 +1,6 @@
 """Reports of chunkservers and clients about copies of chunks, and the leader's orders to chunkservers."""
 
+import enum
 from collections.abc import Sequence
 from typing import Final
 
@@ -70,6 +71,14 @@ class ScrubReport(Message, frozen=True):
     requested_ns: int = 0  # the newest request that this pass, or a later one, fulfils
 
 
+class Remedy(enum.IntEnum):
+    """What an operator has to do about a target that is out of service."""
+
+    RESTART = 0  # check its disk, and restart its chunkserver
+    WAIT = 1  # its disk hangs; the target returns once that answers
+    AS_STATED = 2  # the text of the failure says what to do
+
+
 class TargetReport(Message, frozen=True):
     """One target in a heartbeat. ``deleted`` and ``copied``: orders that were carried out.
 
@@ -99,6 +108,7 @@ class TargetReport(Message, frozen=True):
     writes: int = 0
     stored_bytes: int | None = None  # the part of ``used_bytes`` that is chunks, also deleted ones; None: unknown
     is_idle: bool = False  # no client has used its server in the last seconds
+    remedy: Remedy = Remedy.RESTART  # for ``failed``
 
 
 class Heartbeat(Message, frozen=True):

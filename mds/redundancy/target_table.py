@@ -13,7 +13,16 @@ import msgspec
 from shoalfs.base.ids import ChunkId, PoolId, TargetId, chunk_pg
 from shoalfs.base.limits import HEARTBEAT_MS, ORDERS_PER_HEARTBEAT_MAX, TARGET_DOWN_MS
 from shoalfs.mds.cluster.map_index import MapIndex
-from shoalfs.mds.messages import ABSENCE_REPORT_MS, BEING_OPENED, Pool, ScrubReport, Target, TargetReport, TargetState
+from shoalfs.mds.messages import (
+    ABSENCE_REPORT_MS,
+    BEING_OPENED,
+    Pool,
+    Remedy,
+    ScrubReport,
+    Target,
+    TargetReport,
+    TargetState,
+)
 from shoalfs.mds.messages.pool_space import Space, space_of
 
 GARBAGE_WINDOW_MAX = 60_000  # chunks whose deletion is ordered and not yet confirmed, which takes two heartbeats
@@ -46,6 +55,7 @@ class Usage(msgspec.Struct, frozen=True, gc=False):
     counts: tuple[Counts, Counts]  # the last two that are far enough apart for a rate
     waiting_peers: int = 0  # of its server
     stored_bytes: int | None = None
+    remedy: Remedy = Remedy.RESTART
 
 
 def _rate(count: int, passed_ms: int) -> int:
@@ -102,6 +112,7 @@ class TargetTable:
             counts,
             waiting_peers,
             stored_bytes=report.stored_bytes,
+            remedy=report.remedy,
         )
         if report.failed:
             self._failed.add(report.target)

@@ -18,6 +18,14 @@ _ADDING_S: Final = 90.0
 _POLL_S: Final = 0.5
 
 
+class _NamedMistake(UserError):
+    """Its text names the filesystem."""
+
+
+class _NamedFailure(ShoalError):
+    """Its text names the filesystem."""
+
+
 @contextmanager
 def naming(filesystem: str) -> Iterator[None]:
     """Add the name of a further filesystem to the errors of the block."""
@@ -25,9 +33,9 @@ def naming(filesystem: str) -> Iterator[None]:
         with single_error():
             yield
     except (ShoalError, UserError) as error:
-        if not filesystem or str(error).startswith("filesystem "):
+        if not filesystem or isinstance(error, _NamedMistake | _NamedFailure):
             raise
-        raise (UserError if isinstance(error, UserError) else ShoalError)(
+        raise (_NamedMistake if isinstance(error, UserError) else _NamedFailure)(
             advice.qualified(f"filesystem {filesystem}: {error}", filesystem)
         ) from error
 

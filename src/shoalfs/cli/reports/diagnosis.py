@@ -18,16 +18,21 @@ from shoalfs.mds.messages import (
     ClusterMap,
     MdsStatus,
     Pool,
+    Remedy,
     SessionInfo,
     Target,
     TargetState,
+    TargetUsage,
 )
 
 _SATURATED_NAMED_MAX: Final = 5
 _LOSERS_NAMED_MAX: Final = 5
 _DOWN_NAMED_MAX: Final = 5
-# Parts of servers' errors about targets that they cannot open. Such errors already say what to do.
-_REMEDIES: Final = ("mount its disk", "is its disk mounted", "replace the disk", "the object store")
+_REMEDIES: Final = {
+    Remedy.RESTART: ": check its disk, and restart its chunkserver",
+    Remedy.WAIT: ": check its disk; the target returns once that answers",
+    Remedy.AS_STATED: "",
+}
 
 
 def unreadable(found: MdsStatus) -> list[str]:
@@ -50,7 +55,8 @@ def targets_away(found: MdsStatus) -> list[str]:
     """Targets that are down, targets that are out while groups still need them, and targets that are back but may lack
     chunks."""
     absences = {absence.target: absence for absence in found.absences}
-    failures = {entry.target: entry.failed for entry in found.usage}
+    usages = {entry.target: entry for entry in found.usage}
+    opening = {entry.target for entry in found.usage if entry.failed == BEING_OPENED}
     stuck = {target for groups in found.stuck for target in groups.targets}  # stuck_groups() reports them
     waited_for = {absence.target for absence in found.absences if absence.kept}
     groups = groups_by_target(found.map)
@@ -60,12 +66,12 @@ def targets_away(found: MdsStatus) -> list[str]:
     for target in found.map.targets:
         if target.draining and not is_missed(target, groups):
             continue  # see notes()
-        if target.state is TargetState.DOWN and failures.get(target.id) == BEING_OPENED and target.id in waited_for:
+        if target.state is TargetState.DOWN and target.id in opening and target.id in waited_for:
             reasons.append(f"target {target.id} on {target.node} is being opened: it will come up automatically")
         elif target.state is TargetState.DOWN:
             is_copied = target.draining and not sourceless[target.id]
             drains = ", and its data is re-replicated to other targets: it is draining" if is_copied else ""
-            what = drains or _replaced(absences.get(target.id), failures.get(target.id, ""), sourceless[target.id])
+            what = drains or _replaced(absences.get(target.id), usages.get(target.id), sourceless[target.id])
             reasons.append(f"target {target.id} on {target.node} is down{what}")
         elif target.state is TargetState.SYNCING:
             reasons.append(f"target {target.id} on {target.node} is syncing: its missing chunks are being copied to it")
@@ -76,11 +82,20 @@ def targets_away(found: MdsStatus) -> list[str]:
     return reasons
 
 
-def _replaced(absence: Absence | None, failed: str, sourceless: int) -> str:
+def needs_start(found: MdsStatus) -> bool:
+    """Whether a target is down until an operator starts, or restarts, its chunkserver."""
+    spared = {entry.target for entry in found.usage if entry.failed and entry.remedy is not Remedy.RESTART}
+    spared |= {absence.target for absence in found.absences if absence.is_announced}
+    down = {target.id for target in found.map.targets if target.state is TargetState.DOWN and not target.draining}
+    return bool(down - spared)
+
+
+def _replaced(absence: Absence | None, usage: TargetUsage | None, sourceless: int) -> str:
     """Return the end of the message on a target that is away: since when, what to do, and when it is replaced.
 
-    ``failed`` is the error that its server reported, if any. ``sourceless``: how many of its groups are unreadable.
+    ``usage`` is what its server reported last, if any. ``sourceless``: how many of its groups are unreadable.
     """
+    failed = usage.failed if usage else ""
     why = f": {failed}" if failed else ""
     if absence is None:
         return why
@@ -88,10 +103,7 @@ def _replaced(absence: Absence | None, failed: str, sourceless: int) -> str:
     if absence.is_announced and not (failed or absence.kept or sourceless):
         left = duration(absence.replaced_in_ms)
         return f"{since}, as announced: its data is re-replicated unless it is back in {left}"
-    if "its disk does not answer" in failed:
-        since += ": check its disk; the target returns once that answers"
-    elif not any(words in failed for words in _REMEDIES):
-        since += ": check its disk, and restart its chunkserver" if failed else ": start its chunkserver"
+    since += _REMEDIES[usage.remedy] if usage and failed else ": start its chunkserver"
     if absence.kept:
         return f"{since}; its data is not re-replicated: {absence.kept}"
     if sourceless:

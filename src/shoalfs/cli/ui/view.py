@@ -8,7 +8,7 @@ import msgspec
 
 from shoalfs.base.printable import printable
 from shoalfs.cli.reports import mirrors
-from shoalfs.cli.reports.diagnosis import losses, open_losses, unreadable
+from shoalfs.cli.reports.diagnosis import losses, needs_start, open_losses, unreadable
 from shoalfs.cli.reports.filesystems import word_of
 from shoalfs.mds.messages import MdsStatus
 from shoalfs.mds.messages.insight import Holdup
@@ -49,11 +49,9 @@ def _health(status: MdsStatus, exact: Mapping[str, Any], state: str | None) -> R
     shown |= {"unfolded": max(1, len(unreadable(status)))}
     if word == "healthy":
         return shown | {"lines": ["all servers are up, and all copies are present", *lines], "command": ""}
-    if "`" in lines[0]:
-        return shown | {"lines": lines, "command": ""}
+    if not (unreadable(status) or needs_start(status)) and all(member["up"] for member in exact["members"]):
+        return shown | {"lines": lines, "command": ""}  # each line has its own remedy
     option = f" --state {shlex.quote(state)}" if state else ""
-    if "start " not in lines[0]:
-        return shown | {"lines": lines, "command": f"shoal status{option}"}
     if all(member["address"].startswith("unix:") for member in exact["members"]):
         return shown | {"lines": lines, "command": f"shoal up --no-mount -d{option}"}
     return shown | {"lines": lines, "command": "shoal cluster start", "place": "on that machine"}

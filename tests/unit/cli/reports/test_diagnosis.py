@@ -5,7 +5,15 @@ import pytest
 
 from shoalfs.cli.commands.targets import describe
 from shoalfs.cli.readable import date, duration
-from shoalfs.cli.reports.diagnosis import announced, full_pools, full_targets, notes, stuck_groups, targets_away
+from shoalfs.cli.reports.diagnosis import (
+    announced,
+    full_pools,
+    full_targets,
+    needs_start,
+    notes,
+    stuck_groups,
+    targets_away,
+)
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import TargetState
 from shoalfs.mds.messages.admin import PoolUsage
@@ -52,7 +60,7 @@ def test_a_leader_that_does_not_say_for_how_long():
 
 
 def test_target_with_a_failed_disk_is_shown_with_the_reason():
-    said = (m.TargetUsage(1, 1000, 250, 4, 300, "its disk does not answer: fdatasync has not returned for 30 s"),)
+    said = (m.TargetUsage(1, 1000, 250, 4, 300, "fdatasync has not returned for 30 s", remedy=m.Remedy.WAIT),)
     found = status(TargetState.DOWN, TargetState.UP, usage=said, absences=(m.Absence(1, 90_000, 510_000),))
     (line,) = targets_away(found)
     assert line == (
@@ -69,9 +77,25 @@ def test_target_that_is_being_opened_needs_no_operator():
     assert targets_away(found) == ["target 1 on n1 is being opened: it will come up automatically"]
 
 
+@pytest.mark.parametrize(
+    ("failed", "remedy", "advice"),
+    [
+        ("", m.Remedy.RESTART, ": start its chunkserver,"),
+        ("replace the disk", m.Remedy.RESTART, ": check its disk, and restart its chunkserver,"),
+        ("hangs", m.Remedy.WAIT, None),
+        ("start it", m.Remedy.AS_STATED, None),
+    ],
+)
+def test_remedy_decides_whether_a_server_needs_a_start(failed, remedy, advice):
+    said = (m.TargetUsage(1, 1000, 0, 0, 300, failed, remedy=remedy),)
+    found = status(TargetState.DOWN, TargetState.UP, usage=said, absences=(m.Absence(1, 90_000, 510_000),))
+    assert needs_start(found) == bool(advice)
+    assert (advice or failed) in targets_away(found)[0]
+
+
 def test_server_that_says_what_to_do_is_not_corrected():
     failed = "/d: nothing is mounted at /d: mount its disk, and the target is served at once"
-    said = (m.TargetUsage(1, 1000, 0, 0, 300, failed),)
+    said = (m.TargetUsage(1, 1000, 0, 0, 300, failed, remedy=m.Remedy.AS_STATED),)
     found = status(TargetState.DOWN, TargetState.UP, usage=said, absences=(m.Absence(1, 90_000, 510_000),))
     assert targets_away(found) == [f"target 1 on n1 is down for 90 s: {failed}, or its data is re-replicated in 8 min"]
 

@@ -16,6 +16,10 @@ DIRECTORY_HELP = f"A directory {typed_paths.HELP}."
 DirectoryArgument = Annotated[str, typer.Argument(metavar="DIR", help=DIRECTORY_HELP)]
 
 
+class Refusal(UserError):
+    """A mistake that the work of :func:`ask` has found, so the caller was admitted as an operator."""
+
+
 def find(directory: str, cluster: ClusterChoice) -> tuple[Reach, bytes]:
     """The cluster, and the directory's path in it. Raises UserError."""
     found = typed_paths.read_path(directory)
@@ -40,7 +44,7 @@ def ask[T](reach: Reach, what: str, work: Callable[[SnapshotClient], Awaitable[T
     try:
         return call(reach, asked)
     except (NotAllowed, UserError, PermissionError) as error:
-        if str(error).startswith(what) or not usable_mounts.is_not_admitted(error):
+        if isinstance(error, Refusal) or not usable_mounts.is_not_admitted(error):
             raise
         reason = "" if isinstance(error, ForOperators) else f" ({str(error).removeprefix('this is for operators: ')})"
         remedy = "ask one; users have `create`, `list`, `remove`, `versions`, `diff` and `restore`, in a mount"

@@ -9,7 +9,7 @@ import typer
 from msgspec.structs import replace
 
 from shoalfs.base.errors import UserError
-from shoalfs.cli.commands.snapshots.operating import DirectoryArgument, ask, find
+from shoalfs.cli.commands.snapshots.operating import DirectoryArgument, Refusal, ask, find
 from shoalfs.cli.options import ClusterOptions, YesOption, confirm, period_s
 from shoalfs.cli.output import Format, OutputOption, print_rows
 from shoalfs.cli.readable import duration, period
@@ -115,7 +115,7 @@ def remove(
     async def work(snapshots: SnapshotClient) -> None:
         known = {one.schedule.name: one.schedule for one in await snapshots.schedules()}
         if unknown := [name for name in names if name not in known]:
-            raise UserError(f"snapshot schedule remove: {unknown[0]}: no such schedule: see `list`")
+            raise Refusal(f"snapshot schedule remove: {unknown[0]}: no such schedule: see `list`")
         for name in names:
             await snapshots.set_schedule(replace(known[name], keep=0))
 

@@ -11,7 +11,7 @@ import typer
 
 from shoalfs.base.errors import UserError
 from shoalfs.cli.commands.snapshots import schedule, self_help
-from shoalfs.cli.commands.snapshots.operating import DIRECTORY_HELP, DirectoryArgument, ask, find
+from shoalfs.cli.commands.snapshots.operating import DIRECTORY_HELP, DirectoryArgument, Refusal, ask, find
 from shoalfs.cli.options import ClusterOptions, YesOption, confirm, period_s
 from shoalfs.cli.output import Format, OutputOption, print_json, print_line, print_rows
 from shoalfs.cli.readable import date, duration, size
@@ -152,7 +152,7 @@ def remove(
 
     def chosen(known: dict[str, Snapshot]) -> list[Snapshot]:
         if unknown := [name for name in names if name not in known]:
-            raise UserError(f"snapshot remove: {unknown[0]}: no such snapshot, so none is removed: see `list`")
+            raise Refusal(f"snapshot remove: {unknown[0]}: no such snapshot, so none is removed: see `list`")
         return [known[name] for name in names]
 
     async def work(snapshots: SnapshotClient) -> None:
