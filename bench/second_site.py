@@ -31,11 +31,6 @@ from harness.machine.hosts import Hosts, run
 from harness.machine.machines import Machine, boot
 from shoalfs.client.connect import find_cluster
 from shoalfs.client.errors import do_each
-from shoalfs.client.mirrors import passes
-from shoalfs.client.mirrors.site import Address, connected, opened
-from shoalfs.client.transfer.cluster import ClusterTree
-from shoalfs.client.transfer.copier import batches
-from shoalfs.client.transfer.entries import SMALL_BYTES, Entry
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.mirrors import MirrorClient
 from shoalfs.mds.messages.mirrors import Role
@@ -43,6 +38,11 @@ from shoalfs.mds.model import dentry
 from shoalfs.mds.model import inode as inodes
 from shoalfs.mds.store import keys, records
 from shoalfs.mds.store.lmdb_store import LmdbStore
+from shoalfs.mirrors import passes
+from shoalfs.mirrors.site import Address, connected, opened
+from shoalfs.transfer.cluster import ClusterTree
+from shoalfs.transfer.copier import batches
+from shoalfs.transfer.entries import SMALL_BYTES, Entry
 
 MBIT = 200
 ROUND_TRIP_MS = 100

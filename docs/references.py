@@ -73,8 +73,7 @@ from shoalfs.cli.table import SECTIONS
 from shoalfs.client import removal
 from shoalfs.client.change_log import Change
 from shoalfs.client.checkpoints import Published
-from shoalfs.client.datasets.catalog import Listed
-from shoalfs.client.transfer.report import Report
+from shoalfs.datasets.catalog import Listed
 from shoalfs.fs.base.profile import Profile, Spent
 from shoalfs.host.mount_attributes import LossPage, LostChange, OwnLimit, Uncommitted
 from shoalfs.host.mountinfo import Mount
@@ -104,6 +103,7 @@ from shoalfs.mds.messages.upgrades import Process, Versions
 from shoalfs.process import config
 from shoalfs.s3.keys import AccessKey
 from shoalfs.tiers.policy import Policy
+from shoalfs.transfer.report import Report
 from shoalfs.transport.wire.link_status import Activity, Links, Ports
 
 DOCS: Final = Path(__file__).resolve().parent

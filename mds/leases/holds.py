@@ -2,7 +2,7 @@
 
 Each of those commands recalls the names that it changes. So a reader sees the state before the first, or waits for that
 after the last. A hold is in the leader's memory only, and ends by itself: the order of the commands has to be safe
-without it (`client/mirrors/switch.py`).
+without it (`mirrors/switch.py`).
 """
 
 from collections.abc import Iterable

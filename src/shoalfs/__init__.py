@@ -30,10 +30,10 @@ if TYPE_CHECKING:
     from shoalfs.client.change_log import ChangesLostError, arrivals, changes
     from shoalfs.client.client import AsyncClient
     from shoalfs.client.connect import connect_async
-    from shoalfs.client.datasets.version import open_dataset
     from shoalfs.client.publishing import latest_checkpoint, publish
     from shoalfs.client.shared import Budget
     from shoalfs.client.sync_client import Client, connect
+    from shoalfs.datasets.version import open_dataset
 
 __all__ = [
     "AsyncClient",
@@ -51,22 +51,22 @@ __all__ = [
 ]
 
 _MODULES: Final = {
-    "AsyncClient": "client",
-    "Budget": "shared",
-    "ChangesLostError": "change_log",
-    "Client": "sync_client",
-    "arrivals": "change_log",
-    "changes": "change_log",
-    "connect": "sync_client",
-    "connect_async": "connect",
-    "latest_checkpoint": "publishing",
+    "AsyncClient": "client.client",
+    "Budget": "client.shared",
+    "ChangesLostError": "client.change_log",
+    "Client": "client.sync_client",
+    "arrivals": "client.change_log",
+    "changes": "client.change_log",
+    "connect": "client.sync_client",
+    "connect_async": "client.connect",
+    "latest_checkpoint": "client.publishing",
     "open_dataset": "datasets.version",
-    "publish": "publishing",
+    "publish": "client.publishing",
 }
 
 
 def __getattr__(name: str) -> Any:
     """Programs that only need the version do not wait for the client's modules."""
     if name in _MODULES:
-        return getattr(import_module(f"shoalfs.client.{_MODULES[name]}"), name)
+        return getattr(import_module(f"shoalfs.{_MODULES[name]}"), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -1,5 +1,5 @@
 """Checkpoints of Hugging Face's Trainer that are whole or absent. See docs/guide/hugging_face.md."""
 
-from shoalfs.client.adapters.trainer import PublishingTrainer
+from shoalfs.adapters.trainer import PublishingTrainer
 
 __all__ = ["PublishingTrainer"]

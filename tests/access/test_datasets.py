@@ -28,7 +28,7 @@ from harness.users import NOBODY, run_as
 from harness.waits import wait_until
 from shoalfs.__main__ import main
 from shoalfs.cli import mount_helper
-from shoalfs.client.datasets import loop_device, mounting
+from shoalfs.datasets import loop_device, mounting
 from shoalfs.host import mountinfo, processes
 from shoalfs.host.connection import ClusterChoice, call
 from shoalfs.mds.client.mirrors import MirrorClient

@@ -18,7 +18,7 @@ from harness.cluster import Cluster, shoal
 from harness.syncing import fill
 from harness.waits import wait_until
 from harness.workloads.varied_tree import kept, make
-from shoalfs.client.transfer.entries import CHANGED, GONE
+from shoalfs.transfer.entries import CHANGED, GONE
 
 PAGE = (Path(__file__).parents[2] / "docs/operations/moving_in.md").read_text()
 ALICE, BOB = 41_001, 41_002

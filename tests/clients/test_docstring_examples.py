@@ -15,9 +15,8 @@ import fsspec
 import pytest
 
 import shoalfs
-from shoalfs.client import sync_client
-from shoalfs.client.adapters import clients
-from shoalfs.client.datasets import catalog
+from shoalfs.client import process_clients, sync_client
+from shoalfs.datasets import catalog
 
 ROOT = Path(__file__).resolve().parents[2]
 ADAPTERS = ("fsspec", "tensorflow", "torch", "torch_checkpoint", "transformers")
@@ -36,7 +35,8 @@ def docstrings(node, prefix=""):
 
 EXAMPLES = {"shoalfs": shoalfs.__doc__} | {
     name: text
-    for path in sorted((ROOT / "src/shoalfs/client").rglob("*.py"))
+    for folder in ("client", "adapters", "datasets", "history", "mirrors", "transfer")
+    for path in sorted((ROOT / "src/shoalfs" / folder).rglob("*.py"))
     if ">>>" in (source := path.read_text())
     for name, text in docstrings(ast.parse(source))
     if ">>>" in text
@@ -54,7 +54,7 @@ def test_every_public_name_has_an_example():
 def mount(there, monkeypatch):
     """Make the test's directory the root of all clients, also of those that adapters share."""
     monkeypatch.setenv("SHOAL_MOUNT", str(there))
-    monkeypatch.setattr(clients, "_connected", cache(clients._connected.__wrapped__))
+    monkeypatch.setattr(process_clients, "_connected", cache(process_clients._connected.__wrapped__))
     before = set(sync_client._clients)
     forget_filesystems()
     yield there

@@ -13,7 +13,7 @@ import pytest
 
 import shoalfs
 from harness.cluster import Cluster, require_fuse
-from shoalfs.client.adapters.trainer_run import Run, Save
+from shoalfs.adapters.trainer_run import Run, Save
 from shoalfs.client.checkpoints import staging_name
 
 PAGE = Path(__file__).resolve().parents[2] / "docs/guide/hugging_face.md"

@@ -8,7 +8,7 @@ import torch
 import torch.distributed.checkpoint as dcp
 
 import shoalfs
-from shoalfs.client.adapters import torch_checkpoint
+from shoalfs.adapters import torch_checkpoint
 from shoalfs.torch_checkpoint import PublishingWriter
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is", "ignore:TypedStorage")

@@ -97,7 +97,7 @@ def test_epoch_goes_on_after_a_missing_file(cluster, file_dataset, data, here):
 
 EXITS_DURING_A_READ = """
 import threading, time
-from shoalfs.client.adapters import tf_files
+from shoalfs.adapters import tf_files
 
 class SlowClient:
     calls = 0

@@ -5,9 +5,9 @@ import os
 import tarfile
 from unittest.mock import patch
 
-from shoalfs.client.transfer import local, places
-from shoalfs.client.transfer.report import Options, Report
-from shoalfs.client.transfer.sync import sync
+from shoalfs.transfer import local, places
+from shoalfs.transfer.report import Options, Report
+from shoalfs.transfer.sync import sync
 
 
 async def run(source, target, access=None, report=None, **given):

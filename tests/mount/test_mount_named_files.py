@@ -6,7 +6,7 @@ import random
 import pytest
 
 from harness.users import run_as
-from shoalfs.client.adapters.mounted_files import fetch_in_mount, read_into_kernel
+from shoalfs.adapters.mounted_files import fetch_in_mount, read_into_kernel
 
 SIZES = (0, 100, 5_000, 100_000, 2_000_000)
 

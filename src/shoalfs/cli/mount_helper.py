@@ -88,7 +88,7 @@ def _dataset(request: MountRequest) -> str | None:
 
 def _is_version(mounted: mountinfo.Mount, version: str) -> bool:
     """A tag counts as any version of its data set: it may have moved since."""
-    from shoalfs.client.datasets.catalog import Reference
+    from shoalfs.datasets.catalog import Reference
 
     try:
         wanted = Reference.parse(version)

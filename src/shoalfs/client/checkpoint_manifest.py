@@ -17,9 +17,9 @@ from shoalfs.base.limits import KIB, MIB
 from shoalfs.client.client import AsyncClient
 from shoalfs.client.errors import do_each
 from shoalfs.client.file import AsyncFile
+from shoalfs.client.paths import ancestors
 from shoalfs.client.private_copies import confine, permissions_at
 from shoalfs.client.status import FileStatus
-from shoalfs.client.transfer.entries import ancestors
 
 MANIFEST: Final = ".publish-manifest"
 MANIFEST_BYTES_MAX: Final = 256 * MIB

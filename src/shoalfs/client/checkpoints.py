@@ -31,7 +31,7 @@ from shoalfs.client.checkpoint_manifest import MARK, IncompleteCheckpoint, Liste
 from shoalfs.client.client import AsyncClient
 from shoalfs.client.errors import do_each
 from shoalfs.client.file import AsyncFile
-from shoalfs.client.transfer.entries import is_temporary_name
+from shoalfs.client.temporary_names import is_temporary_name
 from shoalfs.host.mount_attributes import WRITTEN
 
 WAIT_S: Final = 30.0  # longer than a session lasts: until then a silent client, or any after a failover, may be writing
@@ -71,7 +71,7 @@ def _next_number(marks: dict[str, _Mark]) -> int:
 
 
 def _is_arriving(name: str) -> bool:
-    """Whether `shoal sync` copies a checkpoint into this directory (`client/transfer/arrivals.py`)."""
+    """Whether `shoal sync` copies a checkpoint into this directory (`transfer/arrivals.py`)."""
     return is_temporary_name(os.fsencode(name))
 
 

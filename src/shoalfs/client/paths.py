@@ -7,6 +7,7 @@ that lead into one of this machine's mounts of the cluster: they lead to the fil
 import errno
 import os
 from collections import deque
+from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from shoalfs.base.errors import PosixError
@@ -158,3 +159,9 @@ class Walker:
         if found is None:
             raise PosixError(errno.ENOENT)
         return found
+
+
+def ancestors(path: bytes) -> Iterator[bytes]:
+    """The directories above, the nearest first, without the top."""
+    while path := path.rpartition(b"/")[0]:
+        yield path

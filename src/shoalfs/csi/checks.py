@@ -7,10 +7,10 @@ from typing import Final
 
 from shoalfs.base.errors import UserError
 from shoalfs.base.limits import PATH_BYTES_MAX
-from shoalfs.client.datasets.catalog import Reference
 from shoalfs.csi import messages as m
 from shoalfs.csi import volume_ids
 from shoalfs.csi.refusal import Code, Refusal, invalid
+from shoalfs.datasets.catalog import Reference
 from shoalfs.host.mount_options import parse_options
 from shoalfs.mds.messages.quotas import LIMIT_MAX
 from shoalfs.process.config import MountTable, load

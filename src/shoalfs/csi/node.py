@@ -9,8 +9,6 @@ import os
 from contextlib import suppress
 from typing import Final
 
-from shoalfs.client.datasets import mounting
-from shoalfs.client.datasets.catalog import Reference
 from shoalfs.client.mounted.system_calls import closed_after
 from shoalfs.csi import bind_mounts, checks, mounts, volume_ids
 from shoalfs.csi import messages as m
@@ -19,6 +17,8 @@ from shoalfs.csi.node_records import NodeRecord, NodeRecords, Published, Staged
 from shoalfs.csi.refusal import Code, Refusal, invalid
 from shoalfs.csi.server import Route, route
 from shoalfs.csi.volume_locks import VolumeLocks
+from shoalfs.datasets import mounting
+from shoalfs.datasets.catalog import Reference
 from shoalfs.host.mountinfo import Mount
 from shoalfs.mds.messages.grants import GRANTS_PER_NAME_MAX
 

@@ -24,17 +24,17 @@ import msgspec
 from shoalfs.base.errors import PosixError
 from shoalfs.base.snapshot_numbers import path_of
 from shoalfs.client.client import AsyncClient
-from shoalfs.client.history.restore import restore
-from shoalfs.client.history.versions import version_in
-from shoalfs.client.transfer.report import Report
 from shoalfs.csi import snapshots
 from shoalfs.csi.directory import Directory
 from shoalfs.csi.parameters import Parameters
 from shoalfs.csi.refusal import Code, Refusal, invalid, no_volume
+from shoalfs.history.restore import restore
+from shoalfs.history.versions import version_in
 from shoalfs.host.connection import Operator
 from shoalfs.mds.client.quotas import QuotaClient
 from shoalfs.mds.client.snapshots import SnapshotClient
 from shoalfs.mds.messages.quotas import LIMIT_MAX, Limits
+from shoalfs.transfer.report import Report
 
 log: Final = logging.getLogger("shoal.csi")
 

@@ -13,14 +13,14 @@ from harness.in_process.clients import connected
 from harness.in_process.vfs_world import MDS, World, world
 from shoalfs.client.client import AsyncClient
 from shoalfs.client.errors import ungrouped
-from shoalfs.client.mirrors import copy, passes
-from shoalfs.client.mirrors.site import Address, opened
-from shoalfs.client.transfer.report import Options, Report
 from shoalfs.fs.vfs.connection import Cluster
 from shoalfs.mds.client.leader_finder import LeaderFinder
 from shoalfs.mds.client.mirrors import MirrorClient
 from shoalfs.mds.client.snapshots import SnapshotClient
 from shoalfs.mds.messages import ADMIN
+from shoalfs.mirrors import copy, passes
+from shoalfs.mirrors.site import Address, opened
+from shoalfs.transfer.report import Options, Report
 from shoalfs.transport.rpc.client_pool import open_network
 from shoalfs.transport.wire.session import Hello
 

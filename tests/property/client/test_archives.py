@@ -21,8 +21,8 @@ from hypothesis import strategies as st
 from harness.syncing import files, fill, packed, run
 from harness.workloads.varied_tree import kept
 from shoalfs.base.limits import MIB
-from shoalfs.client.transfer.compression import Damaged, decompressed
-from shoalfs.client.transfer.tar_format import TarReader
+from shoalfs.transfer.compression import Damaged, decompressed
+from shoalfs.transfer.tar_format import TarReader
 
 COMPRESSORS = [
     partial(gzip.compress, compresslevel=1, mtime=0),

@@ -13,9 +13,9 @@ import pytest
 
 from harness.frozen import require_erofs, tree_of
 from shoalfs.base.limits import MIB
-from shoalfs.client.datasets.entries import DIRECTORY_ROW, open_entries
-from shoalfs.client.datasets.erofs import InodeTable, kernel_parts
-from shoalfs.client.datasets.manifest import (
+from shoalfs.datasets.entries import DIRECTORY_ROW, open_entries
+from shoalfs.datasets.erofs import InodeTable, kernel_parts
+from shoalfs.datasets.manifest import (
     BLOCK,
     DIRECTORY,
     FILE,
@@ -30,7 +30,7 @@ from shoalfs.client.datasets.manifest import (
     differences,
     hashes_of,
 )
-from shoalfs.client.datasets.neighbours import Runs
+from shoalfs.datasets.neighbours import Runs
 
 
 def random_tree(seed, count):
@@ -116,7 +116,7 @@ def test_file_above_4_gib_is_whole(mounted):
 
 
 def test_neighbours_cover_each_small_file_once(tmp_path, monkeypatch):
-    monkeypatch.setattr("shoalfs.client.datasets.neighbours.RUN_BYTES", 5 * BLOCK)
+    monkeypatch.setattr("shoalfs.datasets.neighbours.RUN_BYTES", 5 * BLOCK)
     tree, pieces = random_tree(4, 300), {}
     with open(tmp_path / "image", "w+b") as image:
         for offset, data in image_of(tree, 1 << 32)[2].items():
@@ -140,7 +140,7 @@ def test_bytes_of_an_image_never_change():
 
 @pytest.mark.parametrize("page_entries", [1, 2, 7, 1024])
 def test_bytes_of_an_image_do_not_depend_on_the_size_of_pages(monkeypatch, page_entries):
-    monkeypatch.setattr("shoalfs.client.datasets.manifest.PAGE_ENTRIES", page_entries)
+    monkeypatch.setattr("shoalfs.datasets.manifest.PAGE_ENTRIES", page_entries)
     parts = image_of(random_tree(5, 600), 1 << 32)[2]
     assert hashlib.sha256(repr(sorted(parts.items())).encode()).hexdigest()[:16] == "ec6173ecdac1b238"
 
@@ -164,7 +164,7 @@ def merged(sources, base=None):
 
 @pytest.mark.parametrize("seed", range(20))
 def test_version_built_on_a_base_equals_a_fresh_one(monkeypatch, seed):
-    monkeypatch.setattr("shoalfs.client.datasets.manifest.PAGE_ENTRIES", 16)
+    monkeypatch.setattr("shoalfs.datasets.manifest.PAGE_ENTRIES", 16)
     chance = random.Random(seed)
     paths = [b"%s%d" % (above, number) for above in (b"", b"a/", b"a/b/c/", b"a!/") for number in range(30)]
 

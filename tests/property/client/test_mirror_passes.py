@@ -21,11 +21,12 @@ from harness.in_process.mirrored_sites import (
     two_sites,
 )
 from shoalfs.base.errors import PosixError
-from shoalfs.client.mirrors import switch
-from shoalfs.client.transfer.entries import ancestors, is_unfinished
+from shoalfs.client.paths import ancestors
+from shoalfs.client.temporary_names import is_unfinished
 from shoalfs.mds import messages as m
 from shoalfs.mds.client import permission
 from shoalfs.mds.messages import acl
+from shoalfs.mirrors import switch
 
 NAMES = ("a", "b", "c", ".d")
 USERS = (m.Credentials(1001, 2001), m.Credentials(1002, 2002), m.Credentials(1003, 2001))

@@ -5,8 +5,8 @@ import pytest
 from harness.in_process.vfs_world import MDS, world
 from shoalfs.base.errors import NotAllowed, UnknownMethod
 from shoalfs.base.versions import MIRRORS
-from shoalfs.client.datasets.catalog import Reference
-from shoalfs.client.datasets.lag import LagRecords, Site
+from shoalfs.datasets.catalog import Reference
+from shoalfs.datasets.lag import LagRecords, Site
 from shoalfs.fs.vfs.connection import Cluster
 from shoalfs.mds.leader.mirror_service import MirrorService
 from shoalfs.mds.model import store_format

@@ -17,19 +17,19 @@ import trio
 from harness.in_process.clients import connected
 from harness.in_process.vfs_world import world
 from shoalfs.base.limits import MIB
-from shoalfs.client.datasets import catalog, mirror, sources, stamps
-from shoalfs.client.datasets.catalog import Reference
-from shoalfs.client.datasets.image import open_image
-from shoalfs.client.datasets.manifest import BLOCK, FILE
-from shoalfs.client.datasets.sealing import seal_copy
-from shoalfs.client.datasets.sources import LiveTree
-from shoalfs.client.datasets.walk import open_walk
-from shoalfs.client.datasets.writer import open_writer
-from shoalfs.client.transfer.entries import Entry
-from shoalfs.client.transfer.places import Access
+from shoalfs.datasets import catalog, mirror, sources, stamps
+from shoalfs.datasets.catalog import Reference
+from shoalfs.datasets.image import open_image
+from shoalfs.datasets.manifest import BLOCK, FILE
+from shoalfs.datasets.sealing import seal_copy
+from shoalfs.datasets.sources import LiveTree
+from shoalfs.datasets.walk import open_walk
+from shoalfs.datasets.writer import open_writer
 from shoalfs.host import mountinfo
 from shoalfs.mds.messages import ACL_ACCESS, acl
 from shoalfs.mds.messages.acl import Tag
+from shoalfs.transfer.entries import Entry
+from shoalfs.transfer.places import Access
 
 SET = Reference.parse("set")
 FILES = {b"d%d/%d" % (n % 3, n): random.Random(n).randbytes(100 * BLOCK) for n in range(30)}

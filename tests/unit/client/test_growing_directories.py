@@ -6,8 +6,8 @@ import pytest
 
 from harness.in_process.clients import connected
 from harness.in_process.vfs_world import world
-from shoalfs.client.transfer import cluster as cluster_tree
 from shoalfs.tiers import tree
+from shoalfs.transfer import cluster as cluster_tree
 
 
 async def copied(client):

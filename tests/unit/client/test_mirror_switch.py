@@ -7,9 +7,9 @@ import pytest
 import trio
 
 from harness.in_process.mirrored_sites import killed, mirror, two_sites, watched
-from shoalfs.client.mirrors import switch
 from shoalfs.mds import messages as m
 from shoalfs.mds.leases.holds import Holds
+from shoalfs.mirrors import switch
 
 pytestmark = pytest.mark.long
 

@@ -3,9 +3,9 @@
 import pytest
 
 from harness.in_process.mirrored_sites import Passes, differences, tree_of, two_sites
-from shoalfs.client.mirrors import passes
-from shoalfs.client.mirrors.site import opened
 from shoalfs.mds.ops.history import snapshots
+from shoalfs.mirrors import passes
+from shoalfs.mirrors.site import opened
 
 
 @pytest.mark.long

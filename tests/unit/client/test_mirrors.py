@@ -26,13 +26,13 @@ from shoalfs.base.errors import PosixError, UserError
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.limits import MIB
 from shoalfs.client.client import rooted
-from shoalfs.client.mirrors import passes, switch
-from shoalfs.client.mirrors.site import opened
-from shoalfs.client.transfer.cluster import ClusterTree
 from shoalfs.mds import messages as m
 from shoalfs.mds.leases import holds
 from shoalfs.mds.messages.grants import MarkRealm
 from shoalfs.mds.messages.mirrors import SET_MIRROR
+from shoalfs.mirrors import passes, switch
+from shoalfs.mirrors.site import opened
+from shoalfs.transfer.cluster import ClusterTree
 
 pytestmark = pytest.mark.long
 

@@ -18,8 +18,8 @@ from harness.syncing import files, fill, packed, run
 from harness.workloads.varied_tree import kept, make
 from shoalfs.base.errors import UserError
 from shoalfs.client.permissions import Permissions
-from shoalfs.client.transfer import local, places
-from shoalfs.client.transfer.selection import Selection
+from shoalfs.transfer import local, places
+from shoalfs.transfer.selection import Selection
 
 
 def test_archive_of_gnu_tar_gives_an_equal_tree_and_is_not_copied_twice(tmp_path):

@@ -14,12 +14,12 @@ from harness.syncing import files, fill, once_listed, run
 from harness.workloads.varied_tree import kept
 from shoalfs.client.checkpoint_manifest import MANIFEST, MARK, ListedFile, Manifest
 from shoalfs.client.checkpoints import Checkpoints
-from shoalfs.client.transfer import local
-from shoalfs.client.transfer.cluster import ClusterTree
-from shoalfs.client.transfer.entries import GONE, UNMOVED
-from shoalfs.client.transfer.report import Options, Report
-from shoalfs.client.transfer.selection import Part, Selection
-from shoalfs.client.transfer.sync import sync
+from shoalfs.transfer import local
+from shoalfs.transfer.cluster import ClusterTree
+from shoalfs.transfer.entries import GONE, UNMOVED
+from shoalfs.transfer.report import Options, Report
+from shoalfs.transfer.selection import Part, Selection
+from shoalfs.transfer.sync import sync
 
 FILES = ("a", "sub/b")
 
@@ -78,7 +78,7 @@ async def test_delete_keeps_the_last_checkpoint_if_the_next_is_rotated_meanwhile
     with monkeypatch.context() as patch:
         if moment == "during the listing":  # which then shows a part of it, and no file fails
             (source / "step-2/a").unlink()
-            links = "shoalfs.client.transfer.sync._Run._make_links"
+            links = "shoalfs.transfer.sync._Run._make_links"
 
             async def rotate(_):
                 save(source, 3, removes=[2], is_published=is_published)
@@ -123,7 +123,7 @@ async def test_checkpoint_that_is_rotated_after_its_last_file_was_copied_arrives
         save(source, 3, removes=[2])
 
     await run(save(source, 1), target)
-    monkeypatch.setattr("shoalfs.client.transfer.sync._Run._make_links", rotate)
+    monkeypatch.setattr("shoalfs.transfer.sync._Run._make_links", rotate)
     assert not (await run(save(source, 2, removes=[1]), target, deletes=True)).failures
     assert (whole(target), os.readlink(target / "latest")) == (["step-2"], "step-2")
 

@@ -17,13 +17,13 @@ from harness.syncing import files, fill, once_listed, packed, run
 from harness.waits import wait_until
 from harness.workloads.varied_tree import kept, make
 from shoalfs.base.errors import UserError
-from shoalfs.client.transfer import local
-from shoalfs.client.transfer.cluster import ClusterTree
-from shoalfs.client.transfer.entries import APPEARED, CHANGED, GONE, NEWER, NO_DATA, SMALL_BYTES
-from shoalfs.client.transfer.report import Options, Report
-from shoalfs.client.transfer.selection import Part, Selection
-from shoalfs.client.transfer.sync import sync
 from shoalfs.host.path_list import read_paths_below
+from shoalfs.transfer import local
+from shoalfs.transfer.cluster import ClusterTree
+from shoalfs.transfer.entries import APPEARED, CHANGED, GONE, NEWER, NO_DATA, SMALL_BYTES
+from shoalfs.transfer.report import Options, Report
+from shoalfs.transfer.selection import Part, Selection
+from shoalfs.transfer.sync import sync
 
 OLD_NS, DAY_NS = 1_600_000_000_123_456_789, 86_400 * 10**9
 TEMPORARY = ".shoal-sync-" + "1" * 16
@@ -203,7 +203,7 @@ async def test_new_file_with_the_number_of_a_removed_one_is_no_link_to_it(source
 
 
 async def test_many_vanished_files_do_not_end_the_run(source, target, monkeypatch):
-    monkeypatch.setattr("shoalfs.client.transfer.sync.FAILURES_KEPT_MAX", 2)
+    monkeypatch.setattr("shoalfs.transfer.sync.FAILURES_KEPT_MAX", 2)
     once_listed(monkeypatch, fill(source, "d/a", "d/b", "d/c"), lambda: shutil.rmtree(source / "d"))
     assert (await run(source, fill(target, "stale"), deletes=True)).counts["deleted"] == 1
 

@@ -9,8 +9,8 @@ from harness.s3.scripted_s3 import Fault, ScriptedS3
 from harness.syncing import files, fill, packed, run
 from harness.workloads.varied_tree import kept
 from shoalfs.chunkserver.objects import obstore_bucket
-from shoalfs.client.transfer import bucket, places
-from shoalfs.client.transfer.selection import Selection
+from shoalfs.transfer import bucket, places
+from shoalfs.transfer.selection import Selection
 
 URL = "s3://bucket/p"
 

@@ -6,9 +6,9 @@ import pytest
 
 from harness.syncing import files, fill, run
 from shoalfs.base.errors import UserError
-from shoalfs.client.transfer.entries import Entry
-from shoalfs.client.transfer.report import Report
-from shoalfs.client.transfer.selection import Selection
+from shoalfs.transfer.entries import Entry
+from shoalfs.transfer.report import Report
+from shoalfs.transfer.selection import Selection
 
 PATHS = ("ckpt/a.pt", "run/ckpt/b.bin", "bin/ckpt", "x[1]", "{a,b}")
 MATCHES = {

@@ -31,16 +31,15 @@ from shoalfs.cli.output import Format, OutputOption, print_json, print_json_list
 from shoalfs.cli.readable import cell, size
 from shoalfs.client.client import AsyncClient
 from shoalfs.client.connect import connect_async, mount_of_environment
-from shoalfs.client.datasets import catalog, sources
-from shoalfs.client.datasets.catalog import SHORT, Reference
-from shoalfs.client.datasets.image import Image, open_image
-from shoalfs.client.datasets.lag import LagRecords, Site
-from shoalfs.client.datasets.manifest import Manifest, differences
-from shoalfs.client.datasets.writer import Written, open_writer
 from shoalfs.client.mounted.inner_mounts import InnerMounts
 from shoalfs.client.mounted.system_calls import closed_after, syncfs
 from shoalfs.client.private_copies import permissions_of
-from shoalfs.client.transfer.places import Access
+from shoalfs.datasets import catalog, sources
+from shoalfs.datasets.catalog import SHORT, Reference
+from shoalfs.datasets.image import Image, open_image
+from shoalfs.datasets.lag import LagRecords, Site
+from shoalfs.datasets.manifest import Manifest, differences
+from shoalfs.datasets.writer import Written, open_writer
 from shoalfs.host import joined, mountinfo, mountpoint, shutdown_order, typed_paths
 from shoalfs.host.connection import ClusterChoice
 from shoalfs.host.mount_options import parse_options
@@ -48,6 +47,7 @@ from shoalfs.host.typed_paths import TypedPath, first_mounted
 from shoalfs.host.usable_mounts import MOUNT_ENV
 from shoalfs.process import umask
 from shoalfs.process.progress import BYTES, Meter, say
+from shoalfs.transfer.places import Access
 
 app = typer.Typer(rich_markup_mode=None)
 
@@ -302,7 +302,7 @@ def seal(
     ] = None,
 ) -> None:
     """Verify versions that were restored from a backup or copied as files, and make them usable again."""
-    from shoalfs.client.datasets.sealing import seal_copy
+    from shoalfs.datasets.sealing import seal_copy
 
     named: list[tuple[Reference | None, TypedPath | None]] = [*map(_read, names)] if names else [(None, None)]
 
@@ -343,7 +343,7 @@ def export_version(
     ],
 ) -> None:
     """Copy the files of a version out, and verify them. TARGET appears when it is complete."""
-    from shoalfs.client.datasets import export
+    from shoalfs.datasets import export
 
     if "://" in target:
         raise UserError(f"dataset export: {target}: name a path of this machine, or pipe `-` into `shoal sync - URL`")
@@ -420,7 +420,7 @@ def mount(
     mkdir: Annotated[bool, typer.Option("--mkdir", help="Create MNT if it is missing.")] = False,
 ) -> None:
     """Mount a version read-only; the kernel answers lookups and opens itself. Needs root. umount(8) ends it."""
-    from shoalfs.client.datasets import mounting
+    from shoalfs.datasets import mounting
 
     reference, path = (_parse(version), None) if source or cluster.config else _read(version)  # as from fstab
     point = mountpoint.absolute(mnt)
@@ -480,7 +480,7 @@ def mirror_versions(
     """Copy versions from another cluster to this one. Only files that differ are sent, an interrupted copy goes on, and
     a tag moves when its version is complete. Nothing is removed. With --every and an operator's role, `shoal status`
     shows the lag at both clusters."""
-    from shoalfs.client.datasets.mirror import mirror
+    from shoalfs.datasets.mirror import mirror
 
     references, pause_s = (
         [_read(name)[0] for name in names],

@@ -13,16 +13,16 @@ from shoalfs.cli.options import ClusterOptions, parsed
 from shoalfs.cli.output import Format, OutputOption, print_line, print_rows
 from shoalfs.cli.readable import date
 from shoalfs.client.connect import find_cluster
-from shoalfs.client.mirrors import copy, passes
-from shoalfs.client.mirrors.site import Address, name_of, opened
-from shoalfs.client.transfer.places import Access
-from shoalfs.client.transfer.report import Options, Report
 from shoalfs.fs.vfs.connection import Cluster
 from shoalfs.host import typed_paths
 from shoalfs.host.connection import ClusterChoice, Operator, call
 from shoalfs.mds.client.mirrors import MirrorClient
 from shoalfs.mds.messages.mirrors import Mirror, MirrorListing, Role
+from shoalfs.mirrors import copy, passes
+from shoalfs.mirrors.site import Address, name_of, opened
 from shoalfs.process.progress import say
+from shoalfs.transfer.places import Access
+from shoalfs.transfer.report import Options, Report
 
 TAKEN_OVER: Final = 3  # the exit code of `shoal sync --every`
 _TITLES: Final = {

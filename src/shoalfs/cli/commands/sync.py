@@ -23,17 +23,17 @@ from shoalfs.cli.options import (
 from shoalfs.cli.output import Format, OutputOption, print_json, print_line
 from shoalfs.client.connect import connect_async
 from shoalfs.client.mounted.write_back import write_back_below
-from shoalfs.client.transfer import places
-from shoalfs.client.transfer.clone import clone as clone_tree
-from shoalfs.client.transfer.entries import Entry
-from shoalfs.client.transfer.report import Options, Report
-from shoalfs.client.transfer.selection import Part, Selection
-from shoalfs.client.transfer.sync import sync as sync_trees
 from shoalfs.host import mountinfo, typed_paths
 from shoalfs.host.connection import ClusterChoice
 from shoalfs.host.path_list import read_paths_below
 from shoalfs.process import umask
 from shoalfs.process.progress import BYTES, Meter, say
+from shoalfs.transfer import places
+from shoalfs.transfer.clone import clone as clone_tree
+from shoalfs.transfer.entries import Entry
+from shoalfs.transfer.report import Options, Report
+from shoalfs.transfer.selection import Part, Selection
+from shoalfs.transfer.sync import sync as sync_trees
 
 _VERBS: Final = {"copied": "copy", "updated": "update", "deleted": "delete"}
 _SOURCE_HELP: Final = (

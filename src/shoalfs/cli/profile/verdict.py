@@ -15,7 +15,7 @@ import msgspec
 from shoalfs.base.limits import KIB
 from shoalfs.cli.profile.mount import file_rows, mount_thread_row
 from shoalfs.cli.readable import size
-from shoalfs.client.datasets.catalog import SHORT, SUFFIX, digest_in
+from shoalfs.datasets.catalog import SHORT, SUFFIX, digest_in
 from shoalfs.fs.base.profile import FILES_SHOWN_MAX, Profile, SlowFile
 from shoalfs.host.mountinfo import Mount
 

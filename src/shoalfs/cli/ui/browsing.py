@@ -20,7 +20,7 @@ from shoalfs.cli.commands.snapshots.snapshot import as_row
 from shoalfs.cli.profile import verdict
 from shoalfs.cli.ui.budget import ENTRY_S, REQUEST_S, Allowance
 from shoalfs.cli.ui.view import Row
-from shoalfs.client.datasets import catalog
+from shoalfs.datasets import catalog
 from shoalfs.fs.base.profile import Profile
 from shoalfs.host.connection import Operator
 from shoalfs.host.mountinfo import Mount

@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from shoalfs.client.adapters.epoch import Share, announced
+from shoalfs.adapters.epoch import Share, announced
 
 
 @pytest.mark.parametrize("drop_last", [False, True])

@@ -4,7 +4,7 @@ import threading
 
 import pytest
 
-from shoalfs.client.adapters.read_ahead import ReadAhead
+from shoalfs.adapters.read_ahead import ReadAhead
 
 BATCHES = [[number] for number in range(20)]
 

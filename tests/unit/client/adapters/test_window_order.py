@@ -9,12 +9,12 @@ from types import SimpleNamespace
 
 import pytest
 
+from shoalfs.adapters.epoch import Share
+from shoalfs.adapters.frozen_batches import FrozenBatches
+from shoalfs.adapters.window_order import WindowOrder, batches_by_chunks
 from shoalfs.base.limits import MIB
-from shoalfs.client.adapters.epoch import Share
-from shoalfs.client.adapters.frozen_batches import FrozenBatches
-from shoalfs.client.adapters.window_order import WindowOrder, batches_by_chunks
-from shoalfs.client.datasets.manifest import BLOCK, FILE, NO_BYTES, Row
-from shoalfs.client.datasets.order import Groups
+from shoalfs.datasets.manifest import BLOCK, FILE, NO_BYTES, Row
+from shoalfs.datasets.order import Groups
 
 
 def packed(places, blocks=1):

@@ -9,11 +9,11 @@ import msgspec
 from shoalfs.base.errors import PosixError, ShoalError
 from shoalfs.cli.commands.quotas.accounts import names_of
 from shoalfs.cli.commands.snapshots.backup_survey import Survey
-from shoalfs.client.transfer.entries import Entry, is_copied
-from shoalfs.client.transfer.local import LocalTree
 from shoalfs.host.connection import Operator
 from shoalfs.mds.client.quotas import QuotaClient
 from shoalfs.mds.messages import ACL_DEFAULT, Account, AccountKind, Limits
+from shoalfs.transfer.entries import Entry, is_copied
+from shoalfs.transfer.local import LocalTree
 
 FILE: Final = ".shoal-backup.json"
 

@@ -10,8 +10,8 @@ from contextlib import suppress
 
 import msgspec
 
-from shoalfs.client.transfer.entries import Entry
-from shoalfs.client.transfer.local import LocalTree
+from shoalfs.transfer.entries import Entry
+from shoalfs.transfer.local import LocalTree
 
 
 class OddEntry(msgspec.Struct, frozen=True):

@@ -78,7 +78,7 @@ def versions(
 ) -> None:
     """List the earlier versions of a file, each in the last snapshot that has it, with the path at which any program
     can read it. For a directory, list all its snapshots. Exit code 1 if there is none."""
-    from shoalfs.client.history import versions as finding
+    from shoalfs.history import versions as finding
 
     place = _place(path)
 
@@ -110,9 +110,9 @@ def diff(
 ) -> None:
     """List what was added, removed and modified in a directory since a snapshot. A rename counts as a removal and an
     addition. Exit code 1 if a directory could not be read."""
-    from shoalfs.client.history.comparison import side_of
-    from shoalfs.client.history.differences import Difference, differences
-    from shoalfs.client.history.versions import version_in
+    from shoalfs.history.comparison import side_of
+    from shoalfs.history.differences import Difference, differences
+    from shoalfs.history.versions import version_in
 
     place, kept = _place(path), list[Difference]()
 
@@ -153,9 +153,9 @@ def restore(
     """Restore a file or a directory from a snapshot, without moving its bytes. Only root restores other users as
     owners. After an interruption, run it again with --replace. Exit code 1 if any file has failed."""
     from shoalfs.cli.commands.sync import as_json
-    from shoalfs.client.history.restore import restore as restore_tree
-    from shoalfs.client.history.versions import version_in
-    from shoalfs.client.transfer.report import Report
+    from shoalfs.history.restore import restore as restore_tree
+    from shoalfs.history.versions import version_in
+    from shoalfs.transfer.report import Report
 
     if replace or delete:
         typed_paths.check_not_root("snapshot restore", path if to is None else to)
