@@ -1,6 +1,6 @@
 """The second half of a pass: gives the staged files their names, and takes the old names away.
 
-The renames go to the leader as steps, of which up to 256 take effect at one instant. Between those instants, readers of
+The renames go to the leader as steps, in commands of which it may apply only a prefix. Between two commands, readers of
 the changed directories wait (`mds/leases/holds.py`). If the copier dies, or the switch is very long, the order keeps
 the promises:
 
@@ -12,8 +12,8 @@ the promises:
 5. Old names go, the newest first. A directory goes into the stage at once, and is emptied there at the end.
 6. Directories get their new rights.
 
-Files that were overwritten may be one checkpoint, and a removed file beside or above them its old marker. Unless all of
-these *stale* names change at one instant, their old files are *withdrawn* first, the newest first. So a file may be
+Files that were overwritten may be one checkpoint, and a removed file beside or above them its old marker. If there are
+several of these *stale* names, their old files are *withdrawn* first, the newest first. So a file may be
 missing for a while, but none is old beside a new one.
 
 Each action first looks where its file is, so a switch that was interrupted is simply repeated.
@@ -45,7 +45,7 @@ from shoalfs.transfer.entries import Entry
 from shoalfs.transfer.report import Report
 
 _AT_ONCE: Final = m.STEPS_TOGETHER_MAX // 2  # actions, each of at most two steps
-HELD_MAX: Final = 16_384  # actions for which readers wait
+HELD_MAX: Final = 32_768  # actions for which readers wait; an overwritten file takes two
 _LATEST_NS: Final = 1 << 64
 
 
@@ -100,8 +100,9 @@ class Switch:
         self._schedule_files()
         self._schedule_withdrawals()
         hold = partial(self._site.mirrors.hold, self._site.client.shared.session.session)
-        for pages in batched(self._pages_with_withdrawals(), HELD_MAX // _AT_ONCE, strict=False):
-            for page in pages:
+        actions = self._actions()
+        for first in actions:
+            for page in _pages(chain((first,), islice(actions, HELD_MAX - 1))):
                 await hold({one.name[0] for one in page})
                 rights = [one.rights for one in page if one.rights is not None]
                 await (self._finish(rights) if rights else self._rename(page))
@@ -195,20 +196,21 @@ class Switch:
             if (parent := self._plan.new_path(entry.parent)) is not None:
                 yield entry, os.path.join(parent, entry.name)
 
-    def _pages_with_withdrawals(self) -> Iterator[list[_Action]]:
+    def _actions(self) -> Iterator[_Action]:
+        """All actions in their order, with the withdrawals before the first stale name."""
         ledger = self._plan.ledger
 
-        def pages(prefix: bytes) -> Iterator[list[_Action]]:
-            return _pages(map(_decode, ledger.noted_in_order(prefix)))
+        def noted(prefix: bytes) -> Iterator[_Action]:
+            return map(_decode, ledger.noted_in_order(prefix))
 
         def is_stale(action: _Action) -> bool:
             return ledger.is_marked("changed", b"%d/%b" % action.name)
 
-        stale = list(islice((at for at, page in enumerate(pages(b"switch ")) if any(map(is_stale, page))), 2))
-        for at, page in enumerate(pages(b"switch ")):
+        stale = list(islice((at for at, action in enumerate(noted(b"switch ")) if is_stale(action)), 2))
+        for at, action in enumerate(noted(b"switch ")):
             if len(stale) > 1 and at == stale[0]:
-                yield from pages(b"withdraw ")
-            yield page
+                yield from noted(b"withdraw ")
+            yield action
 
     # --- doing -------------------------------------------------------------------------------------------------------
 
@@ -263,7 +265,7 @@ class Switch:
             self._site.client.shared.metadata.recalls.drop(set(at), inos, keeps_kernel_names=False)
 
     async def _send(self, steps: list[m.Step]) -> None:
-        while some := tuple(steps[:_AT_ONCE]):
+        while some := tuple(steps):
             outcomes = (await self._site.client.shared.session.mutate(m.Op.STEPS, m.Steps(some), m.Stepped)).outcomes
             if outcomes[-1].code:
                 error, ino = from_wire(outcomes[-1].code, outcomes[-1].text), steps[len(outcomes) - 1].ino
@@ -280,8 +282,8 @@ class Switch:
 
 
 def _pages(actions: Iterable[_Action]) -> Iterator[list[_Action]]:
-    """What takes effect at one instant. Actions that follow each other in one directory stay together if they can:
-    they may replace the files of one checkpoint."""
+    """The actions for each command. Those that follow each other in one directory stay together if they can: they may
+    replace the files of one checkpoint."""
     for _, alike in groupby(actions, lambda one: one.rights is None):
         page = list[_Action]()
         for _, run in groupby(alike, lambda one: one.name[0]):

@@ -1,4 +1,4 @@
-"""What readers of a copy see of a pass that changes more names than the leader does at one instant."""
+"""What readers of a copy see of a pass that takes several commands to change its names."""
 
 from functools import partial
 from itertools import count
@@ -61,8 +61,13 @@ async def test_readers_wait_until_all_names_have_changed(tmp_path, monkeypatch):
         assert seen == [[[b"2"] * len(SHARDS), [b"2"]]]
 
 
-async def test_killed_pass_leaves_no_mix_of_two_checkpoints(tmp_path, monkeypatch):
-    monkeypatch.setattr(switch, "_AT_ONCE", 2)
+@pytest.mark.parametrize(
+    ("limit", "value"),
+    [(f"{switch.__name__}._AT_ONCE", 2), ("shoalfs.mds.ops.namespace.run_sums.STEP_OUTCOMES_BYTES_MAX", 1)],
+    ids=["short commands", "the leader applies a prefix"],
+)
+async def test_killed_pass_leaves_no_mix_of_two_checkpoints(tmp_path, monkeypatch, limit, value):
+    monkeypatch.setattr(limit, value)
     async with two_sites(tmp_path) as (east, west):
         await save(east, 1)
         await mirror(east, west)
