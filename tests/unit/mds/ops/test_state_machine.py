@@ -171,7 +171,7 @@ def test_time_never_goes_back(md):
     late = md.mkdir(b"a").ctime_ns
     md.apply(encode_entry(5, [(md.session, mkdir(b"b", slot=1))]))
     b = md.read(reads.lookup, m.Lookup(ROOT, ROOT_INODE, b"b")).inode
-    assert b.ctime_ns == late
+    assert b.ctime_ns == late + 1_000
 
 
 # --- the rule of the operations -----------------------------------------------------------------------------
