@@ -107,8 +107,8 @@ def test_what_was_done_before_is_answered_as_it_was(md):
 
 def test_an_entry_says_whether_it_is_full():
     commands = [(7, m.Command(0, 1, 5, msgspec.Raw(b"\x90")))]
-    assert encode_entry(3, commands) == bytes.fromhex("12 93 03 91 92 07 94 00 01 05 90 c2")
-    full = bytes.fromhex("12 93 03 91 92 07 94 00 01 05 90 c3")
+    assert encode_entry(3, commands) == bytes.fromhex("13 93 03 91 92 07 94 00 01 05 90 c2")
+    full = bytes.fromhex("13 93 03 91 92 07 94 00 01 05 90 c3")
     assert encode_entry(3, commands, is_full=True) == full
     assert decode_entry(full).is_full
     assert not decode_entry(encode_entry(3, commands)).is_full
