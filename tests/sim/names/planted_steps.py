@@ -94,7 +94,9 @@ def the_lease_of_the_directory_is_enough_for_a_run(patch: Patch) -> None:
     patch.setattr(
         UnlinkRun,
         "unlink",
-        lambda self, name, removal=None: self._cache.writes.add(self._names[name]) or real(self, name, removal),
+        lambda self, name, *rest, **named: (
+            self._cache.writes.add(self._names[name]) or real(self, name, *rest, **named)
+        ),
     )
 
 
