@@ -35,7 +35,7 @@ from shoalfs.fs.base.loss_fence import LossFence
 from shoalfs.fs.base.loss_list import LossList
 from shoalfs.fs.base.memory import Budget, dirty_bytes_for
 from shoalfs.fs.base.root import Root
-from shoalfs.fs.base.settings import MountSettings
+from shoalfs.fs.base.settings import Deferred, MountSettings
 from shoalfs.fs.chunks.read_engine import ReadEngine
 from shoalfs.fs.fuse import abort_helper, metrics, name_caching, outage_log, profile_socket, request_loop, takeover
 from shoalfs.fs.fuse.abandoned_calls import AbandonedCalls
@@ -490,7 +490,8 @@ def _handlers(
     moved = MovedInodes(loader.shim, kernel, parts.core, root, nursery)
     pages = DirectoryPages(vfs, lambda: kernel.keeps_names, timeouts, moved.listed)
     mapped = MappedPages(mount.handles, kernel, vfs.files)
-    bursts = ThreadBursts(loader.shim, parts.pending, 0 if options.table.close == "early" else WAITING_CALLS)
+    waiting_calls = 0 if parts.core.settings.defers(Deferred.OUTSIDE_BURSTS) else WAITING_CALLS
+    bursts = ThreadBursts(loader.shim, parts.pending, waiting_calls)
     operations = Operations(
         vfs, locks, credentials, kernel, root, timeouts, mapped, written, always=always, reports=reports, bursts=bursts
     )

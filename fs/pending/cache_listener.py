@@ -10,6 +10,7 @@ from shoalfs.base.ids import InodeId, SessionId
 from shoalfs.base.limits import EXACT_STAT_MS
 from shoalfs.base.method import Message
 from shoalfs.base.tally import Counting
+from shoalfs.fs.base.settings import Deferred
 from shoalfs.fs.data.commit_lock import HeldUp, concerns_one_file
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.lease_table import Unknown
@@ -36,7 +37,7 @@ class CacheListener:
         closes: ClosedFiles,
         native: NativeCreates,
     ) -> None:
-        self._creates_locally = core.settings.creates_locally
+        self._defers = core.settings.defers
         self._cache = core.cache
         self._metadata = core.metadata
         self._files = core.files
@@ -111,7 +112,7 @@ class CacheListener:
             elif self._files.fence.is_up and not session:  # a request with a session cannot follow a loss
                 self._files.fence.check_call()
             answer = await self._send(op, request, reply, session)
-            if self._creates_locally:
+            if self._defers(Deferred.OPEN_FILES):
                 if isinstance(request, m.Create) and isinstance(answer, m.Created) and answer.created:
                     self._directories.made(request.parent)
                 elif isinstance(request, m.Mkdir) and isinstance(answer, m.Entry):
@@ -130,7 +131,7 @@ class CacheListener:
 
     def _done_at_leader(self, request: Message) -> None:
         """The request has succeeded. If a step could have done that, it counts towards a lease."""
-        if self._directories.takes_steps and type(request) in _MAY_BE_STEPS:
+        if self._defers(Deferred.NAMES) and type(request) in _MAY_BE_STEPS:
             for directory in dict(m.names_of(request)):
                 self._directories.made(directory)
 

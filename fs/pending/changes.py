@@ -33,6 +33,7 @@ from msgspec.structs import replace
 from shoalfs.base.errors import PosixError, SessionGone, ShoalError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import CLOSED_BYTES_MAX
+from shoalfs.fs.base.settings import Deferred
 from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.step_records import Inherited, RecordedFile, RecordedStep
@@ -96,14 +97,11 @@ class PendingChanges:
         released: Callable[[InodeId, FileData | None], None],
         on_page: OnPage,
         extension: Extension,
-        *,
-        takes_ranges: bool,
     ) -> None:
         self._core = core
         self._records = core.records
         self._settings = settings = core.settings
         self._reported_lost = 0  # as in :attr:`counts`, at the last syncfs
-        self.is_eager = settings.is_eager
         self._take_gathered = extension.take_gathered
         self._sender = sender = QueueSender(core, self._calls_of_sender())
         self._times = sender.times
@@ -113,11 +111,11 @@ class PendingChanges:
         self.late = LateCloses(core, sender, released, self.hold_back_native_creates)
         self._closes = closes = ClosedFiles(core, sender, self.late)
         self._commits = commits = Commits(core, sender, self._retire_numbers, self._before_reading)
-        self._own = own = Ownership(core, queue, commits, on_page, self._grant_natively, takes_ranges=takes_ranges)
+        self._own = own = Ownership(core, queue, commits, on_page, self._grant_natively)
         self.claims, self.credits, self.ranges = own.claims, own.credits, own.ranges
         self._files = files = FileChanges(core, sender, own, closes)
         self.closing = Closing(core, sender, closes, files)
-        if not settings.returns_early:
+        if not settings.defers(Deferred.NEW_FILES):
             extension = extension._replace(creates=None)
         self._native = native = NativeCreates(extension, core, sender, commits, own, closes, files)
         self._creates = LocalCreates(core, sender, commits, own, native, files)
@@ -193,7 +191,7 @@ class PendingChanges:
 
     async def create(self, request: m.Create) -> m.Inode | None:
         """Create a file locally, under the directory's write lease or a claim. Returns None if the leader has to."""
-        if not self._settings.creates_locally or self._records.was_applied(m.Op.CREATE):
+        if not self._settings.defers(Deferred.OPEN_FILES) or self._records.was_applied(m.Op.CREATE):
             return None
         return await self._creates.make(request)
 
@@ -297,9 +295,9 @@ class PendingChanges:
 
     async def before_overwrite(self, file: m.Inode) -> None:
         """Request the write lease of a small file that is being truncated."""
-        if not self._settings.creates_locally:
+        if not self._settings.defers(Deferred.OPEN_FILES):
             return
-        if self.is_eager:
+        if self._settings.defers(Deferred.SMALL_CHANGES):
             # Its old content is committed whole first, or the truncation could not wait for the new one.
             await self._closes.wait_for(file.ino)
             await self._commits.commit_these(self._queue.files.keys() & {file.ino})

@@ -26,6 +26,7 @@ from shoalfs.base.errors import LayoutConflict, PosixError, ShoalError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import CLOSED_BYTES_MAX
 from shoalfs.base.snapshot_numbers import is_shown
+from shoalfs.fs.base.settings import Deferred
 from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.meta.changing_files import with_writes
 from shoalfs.fs.meta.core import Core
@@ -62,6 +63,7 @@ class OpenFiles:
     def __init__(
         self, core: Core, pending: PendingChanges, attributes: Attributes, scans: DirectoryLoader, native: NativeOpens
     ) -> None:
+        self._defers = core.settings.defers
         self._session = core.session
         self._cache = core.cache
         self._metadata = core.metadata
@@ -196,7 +198,7 @@ class OpenFiles:
         if flags & os.O_ACCMODE and not flags & (os.O_APPEND | os.O_DSYNC) and self._pending.sizes.resize(file, 0):
             return  # no committed byte is cut off
         is_small = inode.storage is m.Storage.INLINE or (
-            self._pending.is_eager and inode.size_bytes <= CLOSED_BYTES_MAX
+            self._defers(Deferred.SMALL_CHANGES) and inode.size_bytes <= CLOSED_BYTES_MAX
         )
         may_wait = session.takes_steps and is_small
         may_wait = may_wait and flags & os.O_ACCMODE != os.O_RDONLY and not flags & (os.O_APPEND | os.O_DSYNC)

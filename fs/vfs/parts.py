@@ -117,13 +117,7 @@ class Parts:
         self.core = core = self._make_core(settings, session, handles, kernel, native, make_files)
         if settings.has_kernel:  # clients without one check the permissions of cached files with their own ids
             session.ids.enable(lambda root_uid: None if native is None else native.check_opens(root_uid))
-        self.pending = PendingChanges(
-            core,
-            self._unhold,
-            self._offer_listed,
-            Extension(native, self._end_gathering),
-            takes_ranges=settings.creates_locally,
-        )
+        self.pending = PendingChanges(core, self._unhold, self._offer_listed, Extension(native, self._end_gathering))
         self._access_times = AccessTimes(core, self.pending) if settings.tracks_access_times else None
         attributes = Attributes(core, self.pending, self._access_times)
         repeats = RepeatedAnswers(handles, attributes)

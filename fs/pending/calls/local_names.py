@@ -19,6 +19,7 @@ from typing import Final
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import LINK_COUNT_MAX, STEP_LINKS_MAX
 from shoalfs.base.snapshot_numbers import is_shown
+from shoalfs.fs.base.settings import Deferred
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.lease_table import Name
 from shoalfs.fs.pending.calls.native_creates import NativeCreates
@@ -44,6 +45,7 @@ class LocalNames:
         self._claims = own.claims
         self._core = core
         self._session = core.session
+        self._defers = core.settings.defers
         self._cache = core.cache
         self._handles = core.handles
         self._files = core.files
@@ -60,7 +62,7 @@ class LocalNames:
         self._at_leader = own.view.at_leader
 
     def _takes(self, who: m.Credentials) -> bool:
-        return self._directories.takes_steps and self._session.takes_steps and effects.is_allowed(who)
+        return self._defers(Deferred.NAMES) and self._session.takes_steps and effects.is_allowed(who)
 
     # --- making ------------------------------------------------------------------------------------------------------
 

@@ -3,6 +3,7 @@
 import stat
 
 from shoalfs.base.limits import CLOSED_BYTES_MAX
+from shoalfs.fs.base.settings import Deferred
 from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.open_handles import FileHandle
@@ -19,7 +20,7 @@ class LocalSizes:
         self._view = own.view
         self._times = sender.times
         self._queue = sender.queue
-        self._is_enabled = core.settings.returns_early
+        self._is_enabled = core.settings.defers(Deferred.SIZES)
 
     def truncate(self, handle: FileHandle, size_bytes: int) -> bool:
         """As ftruncate(2)."""

@@ -22,6 +22,7 @@ from msgspec.structs import replace
 from shoalfs.base.errors import ShoalError
 from shoalfs.base.ids import InodeId, PoolId
 from shoalfs.base.limits import CLOSE_MS, MIB, NEW_FILE_MS, NEW_FILES_MAX
+from shoalfs.fs.base.settings import Deferred
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.lease_table import Name
 from shoalfs.fs.native import protocol as wire
@@ -96,6 +97,7 @@ class NativeCreates:
         self._is_enabled = native is not None
         self._native = cast("Creates", native)  # without the extension no directory is granted, and no call made
         self._session = core.session
+        self._defers = core.settings.defers
         self._files = core.files
         self._handles = core.handles
         self._closes = closes
@@ -258,7 +260,7 @@ class NativeCreates:
         if len(self._granted) == _GRANTS_MAX:
             self.revoke(next(iter(self._granted.values())).directory.ino)
         names = self._view.names_in(directory)
-        takes_steps = self._directories.takes_steps and self._session.takes_steps and is_small(inode)
+        takes_steps = self._defers(Deferred.NAMES) and self._session.takes_steps and is_small(inode)
         kind = _kind(inode) if takes_steps and not self._session.ids.maps_ids else 0
         if names is not None and self._create_in(node, Grant(inode), names, kind):
             self.describe(inode)

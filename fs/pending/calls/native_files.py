@@ -20,6 +20,7 @@ from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import InodeId
 from shoalfs.fs.base.loss_list import Call, Change, Place
 from shoalfs.fs.base.request_errors import errno_of
+from shoalfs.fs.base.settings import Deferred
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.native.interface import Buffered, Creates
 from shoalfs.fs.pending.closing.closed_files import ClosedFiles
@@ -156,7 +157,8 @@ class NativeFiles:
         cache, files, pages = self._cache, self._core.files, self._core.pages
         names: dict[InodeId, dict[bytes, InodeId]] = {}
         settings, leased, released, chunked_bytes = self._core.settings, list[InodeId](), list[InodeId](), 0
-        keeps_leases = settings.takes_steps and self._own.entries.has_room
+        keeps_leases = settings.defers(Deferred.NAMES) and self._own.entries.has_room
+        keeps_all = settings.defers(Deferred.SMALL_CHANGES)
         for entry in entries:
             if entry.file.version or not (versions := self._of.pop(ino := entry.ino, None)):
                 continue
@@ -168,7 +170,7 @@ class NativeFiles:
             if (inode := cache.inode(ino)) is not None:
                 files.written.add(inode, data, entry.stored)
                 pages.valid_at(ino, inode.data_version)
-            is_kept = keeps_leases and inode is not None and (settings.is_eager or entry.stored is None)
+            is_kept = keeps_leases and inode is not None and (keeps_all or entry.stored is None)
             (leased if is_kept else released).append(ino)
         self._queue.remove_native(entries, {directory: len(some) for directory, some in names.items()})
         self._charge(-chunked_bytes)

@@ -10,6 +10,7 @@ import logging
 from msgspec.structs import replace
 
 from shoalfs.base.errors import PosixError, ShoalError
+from shoalfs.fs.base.settings import Deferred
 from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.pending.closing.closed_files import ClosedFiles
@@ -40,7 +41,7 @@ class Closing:
         file is in the queue (`fs/pending/closing/closed_files.py`). ``is_last``: the program has no other descriptor of
         it.
         """
-        if not (self._has_changes(file) or self._settings.durable_close):
+        if not (self._has_changes(file) or self._settings.syncs_at_close):
             return
         if not is_last and self.is_only_truncated(file):
             return  # a shell closes a duplicate before it writes, so the truncation waits for the release
@@ -56,7 +57,7 @@ class Closing:
                 self._core.records.commit()  # a successor must know its place before later changes
             else:
                 # failpoint: commit_at_close
-                await self._commit(file, durable=self._settings.durable_close)
+                await self._commit(file, durable=self._settings.syncs_at_close)
         except ShoalError as error:
             if isinstance(error, PosixError):
                 file.mark_refusal_reported()
@@ -130,7 +131,8 @@ class Closing:
 
         Returns None if no commit is due any more, or if the commit keeps whatever times are shown.
         """
-        if file.ino in self._closes.inodes and (file.ino in self._queue.files or not self._settings.is_eager):
+        keeps_times = self._settings.defers(Deferred.SMALL_CHANGES) and file.ino not in self._queue.files
+        if file.ino in self._closes.inodes and not keeps_times:
             file.refresh(self._queue.shown(file.committed_inode))  # it may have got a link while it had no FileData
             now = file.inode
             dated = replace(now, size_bytes=file.committed_inode.size_bytes, used_bytes=now.size_bytes)

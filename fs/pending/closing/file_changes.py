@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import INLINE_BYTES_MAX
 from shoalfs.fs.base.request_errors import errno_of
+from shoalfs.fs.base.settings import Deferred
 from shoalfs.fs.data.file_data import FileData
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.new_inodes import empty_file
@@ -211,14 +212,16 @@ class FileChanges:
         their reservations, because other writes have waited for their commits.
         """
         ino, writes, settings, closes = file.ino, self._cache.writes, self._settings, self._closes
-        if not settings.has_kernel or settings.durable_close:
+        if not settings.defers(Deferred.NEW_FILES):
             return Close.WAITS  # a Python client, or the mount's options, demand it
         if ino not in writes or file.is_lost or file.is_refused or closes.is_held_up():
             return Close.WAITS  # others could read the file first, or the program has to get an error
         if not self._core.files.reservation.can_store(file.committed_inode, file.size_bytes):
             return Close.WAITS  # its chunks might not be stored
         if (new := self._queue.files.get(ino)) is None:
-            if not (settings.is_eager and (file.may_commit_later or (not file.size_bytes and self.may_rewrite(file)))):
+            if not settings.defers(Deferred.SMALL_CHANGES):
+                return Close.WAITS
+            if not (file.may_commit_later or (not file.size_bytes and self.may_rewrite(file))):
                 return Close.WAITS  # the leader knows the file, and only a small change of it may be queued
         elif not (new.request.parent in writes or new.is_claimed):
             return Close.WAITS  # others could look its name up first
@@ -237,7 +240,7 @@ class FileChanges:
         creates it with all that was written.
         """
         new, files = self._queue.files.get(ino), self._core.files
-        if not self._settings.takes_steps or self._view.to_change(ino) is None:
+        if not self._settings.defers(Deferred.NAMES) or self._view.to_change(ino) is None:
             return False
         if (file := files.peek(ino)) is None:
             return ino in files.unopened
@@ -261,7 +264,9 @@ class FileChanges:
     def _complete(self, new: FileRecord, file: FileData) -> bool:
         """Replace the record of a closed, pending file by a step, if it can be one and no change has followed it."""
         content, queue = new.closed, self._queue
-        if not self._settings.is_eager or content.data is None or content.hole_end_bytes or new.was_sent:
+        if not self._settings.defers(Deferred.SMALL_CHANGES):
+            return False
+        if content.data is None or content.hole_end_bytes or new.was_sent:
             return False
         if not (queue.may_amend(new) and new.state is CLOSED and new.ino in self._cache.writes):
             return False
@@ -283,7 +288,7 @@ class FileChanges:
         may be refused and repeated.
         """
         cache, session, given = self._cache, self._session, request.attributes
-        if not (self._settings.takes_steps and session.takes_steps and self._entries.has_room):
+        if not (self._settings.defers(Deferred.NAMES) and session.takes_steps and self._entries.has_room):
             return None
         if not self._queue.has_room_for_files:
             return None
@@ -320,7 +325,9 @@ class FileChanges:
     def _base_of(self, file: FileData) -> m.Inode | None:
         """Return the inode to which a step would apply the file's changes; None if they need a command of their own."""
         session, known = self._session, file.committed_inode
-        if not self._settings.is_eager or known.storage is not m.Storage.INLINE or file.ino in self._queue.files:
+        if not self._settings.defers(Deferred.SMALL_CHANGES):
+            return None
+        if known.storage is not m.Storage.INLINE or file.ino in self._queue.files:
             return None
         if not (file.kept and self._queue.has_room_for_files) or file.ino in self._closes.inodes:
             return None

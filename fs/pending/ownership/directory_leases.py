@@ -26,6 +26,7 @@ from shoalfs.base.bounded_dict import BoundedDict
 from shoalfs.base.errors import ShoalError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import LEASED_ENTRIES_MAX, RECALLED_ENTRIES_MAX
+from shoalfs.fs.base.settings import Deferred
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.pending.queue.change_queue import ChangeQueue
 from shoalfs.fs.pending.queue.commits import Commits
@@ -72,8 +73,7 @@ class DirectoryLeases:
         on_leased: Callable[[InodeId], None],
         on_requested: Callable[[m.Inode], None],
     ) -> None:
-        self.takes_steps = core.settings.takes_steps  # not only creates may return before their commit
-        self.is_eager = core.settings.is_eager
+        self._defers = core.settings.defers
         self._records = core.records
         self.on_page = on_page
         self._session = core.session
@@ -109,7 +109,8 @@ class DirectoryLeases:
     async def ask_first(self, directory: InodeId) -> bool:
         """A file is about to be created in the directory: an eager mount gets its lease first, if it is small. Returns
         whether the mount wants that of a large one. Raises ShoalError."""
-        if not self.is_eager or directory in self._cache.writes or directory in self._cache.shared.claimable:
+        cache = self._cache
+        if not self._defers(Deferred.SMALL_CHANGES) or directory in cache.writes or directory in cache.shared.claimable:
             return False
         if (candidate := self._candidates.get(directory)) is not None and trio.current_time() < candidate.not_before:
             return False
@@ -125,7 +126,7 @@ class DirectoryLeases:
 
     async def before_create(self, directory: InodeId) -> None:
         """A file is about to be created in the directory: get its lease first, if a tree is being filled."""
-        if self.takes_steps:
+        if self._defers(Deferred.NAMES):
             await self.before_change(directory)
         if directory in self._own and directory not in self._offered:
             self._offered.add(directory)
@@ -330,7 +331,8 @@ class DirectoryLeases:
         """Learn all names. Those that this mount changed during the listing are looked up: the directory's size is the
         number of known names. Raises ShoalError."""
         cache = self._cache
-        if self.is_eager and (known := self._metadata.known(directory)) is not None and not known.size_bytes:
+        known = self._metadata.known(directory) if self._defers(Deferred.SMALL_CHANGES) else None
+        if known is not None and not known.size_bytes:
             with cache.ask() as asking:
                 cache.learn_all(asking, directory)
             return

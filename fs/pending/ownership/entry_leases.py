@@ -22,6 +22,7 @@ import trio
 from shoalfs.base.errors import ShoalError
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import LEASES_PER_SESSION_MAX, READDIR_ENTRIES_MAX, RECALLED_ENTRIES_MAX
+from shoalfs.fs.base.settings import Deferred
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.pending.ownership.directory_leases import DirectoryLeases
 from shoalfs.fs.pending.ownership.predictions import UNUSED_MAX, RemovedTrees, Sweeps
@@ -41,6 +42,7 @@ class EntryLeases:
     """Requests and releases write leases on files that are not open. :meth:`run` must be running."""
 
     def __init__(self, core: Core, queue: ChangeQueue, directories: DirectoryLeases) -> None:
+        self._defers = core.settings.defers
         self._cache = core.cache
         self._metadata = core.metadata
         self._handles = core.handles
@@ -77,7 +79,7 @@ class EntryLeases:
         """The last handle on the file is closed. Returns whether its write lease is kept. In a shared directory only
         further writes or a claimed name could use it, so there it takes such a name, or more than one write."""
         cache = self._cache
-        inode = cache.inode(ino) if self._directories.is_eager and ino in cache.writes else None
+        inode = cache.inode(ino) if self._defers(Deferred.SMALL_CHANGES) and ino in cache.writes else None
         if (
             inode is not None
             and inode.parent in cache.shared.claimable
@@ -95,7 +97,7 @@ class EntryLeases:
 
     def release_own(self) -> None:
         """Another mount has had to wait for something that this one has written, and probably wants the rest."""
-        if self._directories.is_eager and self._own:
+        if self._defers(Deferred.SMALL_CHANGES) and self._own:
             self._release_idle([*self._own.difference(self._cache.shared.claims.inodes)])
             self._releases.hurry()
 
@@ -114,7 +116,7 @@ class EntryLeases:
             await self._came.wait()
             if not (needed := set(needed) - self._cache.writes):
                 return
-        if not self._directories.is_eager or directory in self._cache.shared.claimable:
+        if not self._defers(Deferred.SMALL_CHANGES) or directory in self._cache.shared.claimable:
             await self._ask(needed, directory)
         elif self._sweeps.is_on(self._queue.steps_made, trio.current_time()):
             await self._sweep(needed, directory)
@@ -172,7 +174,7 @@ class EntryLeases:
             and known.size_bytes <= RECALLED_ENTRIES_MAX
             and directory not in self._cache.shared.claimable
         )
-        recalls = self._directories.is_eager and (is_small or directory in self._cache.writes)
+        recalls = self._defers(Deferred.SMALL_CHANGES) and (is_small or directory in self._cache.writes)
         again = self._refused_with(needed) if recalls else ()
         self._closed.update(again)
         count = self._count() - len(needed)
@@ -232,7 +234,7 @@ class EntryLeases:
             cache.learn_write(asking, *reply.body.granted)
             if not recalls:
                 self._refused |= (self._until_s.keys() & inos).difference(reply.body.granted)
-            if self._directories.is_eager and needed and not reply.body.granted:
+            if self._defers(Deferred.SMALL_CHANGES) and needed and not reply.body.granted:
                 self._closed.update(self._until_s.keys() & wanted)  # the leader has not considered them
 
     def _in_use(self, inos: Collection[InodeId]) -> set[InodeId]:

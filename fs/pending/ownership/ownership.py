@@ -3,6 +3,7 @@
 from collections.abc import Callable
 
 from shoalfs.base.ids import InodeId
+from shoalfs.fs.base.settings import Deferred
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.pending.ownership.claimed_names import ClaimedNames
 from shoalfs.fs.pending.ownership.credits import Credits
@@ -26,14 +27,12 @@ class Ownership:
         commits: Commits,
         on_page: OnPage,
         on_leased: Callable[[InodeId], None],
-        *,
-        takes_ranges: bool,
     ) -> None:
         self.directories = DirectoryLeases(core, queue, commits, on_page, on_leased, self._requested)
         self.entries = EntryLeases(core, queue, self.directories)  # files that are not open
         self.siblings = SiblingLeases(core, self.directories, self.entries)  # directories that are needed next
         self.claims = ClaimedNames(core, queue)  # single names in shared directories
-        self.ranges = RangeLeases(core, is_enabled=takes_ranges)  # bytes of shared files
+        self.ranges = RangeLeases(core, is_enabled=core.settings.defers(Deferred.OPEN_FILES))  # bytes of shared files
         self.credits = Credits(core, queue)  # room within quotas
         self.view = LeasedView(core, queue)  # what all these make this mount's own
 

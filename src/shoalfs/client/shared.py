@@ -21,7 +21,7 @@ from shoalfs.client.no_kernel import NoKernel
 from shoalfs.client.paths import Walker
 from shoalfs.client.session_watch import SessionWatch
 from shoalfs.fs.base import memory
-from shoalfs.fs.base.settings import MountSettings
+from shoalfs.fs.base.settings import Deferred, MountSettings
 from shoalfs.fs.chunks.read_engine import ReadEngine
 from shoalfs.fs.chunks.upload_chunks import UploadChunks
 from shoalfs.fs.data.file_table import FileTable
@@ -112,7 +112,7 @@ async def share(
 
     def make_parts(session: MdsClient, chunks: ChunkClient) -> Parts:
         limits = memory.Budget(budget.dirty_bytes, budget.cache_bytes)
-        settings = MountSettings(MountTable(close="commit", names="durable"), limits, has_kernel=False)
+        settings = MountSettings(MountTable(), limits, Deferred.SIZES, has_kernel=False)
         engine = ReadEngine(session, chunks, limits, has_page_cache=False)
         uploads = UploadChunks(chunks, engine.cache) if syncs_early else None
         return Parts(session, uploads or chunks, handles, NoKernel(), settings, engine=engine)

@@ -40,11 +40,11 @@ def _replace(name: str, value: object) -> None:
 def _plain() -> dict[str, object]:
     """Python answers each request, and the leader makes each change of names. Bytes stay in memory until the close."""
     offers = ("", "_name", "_single", "_shared", "_attributes", "_listed", "_bare", "_acl", "_pieces")
-    settings = pkgutil.resolve_name("shoalfs.fs.base.settings:MountSettings")
+    settings = pkgutil.resolve_name("shoalfs.fs.base.settings")
     return {
         # Buffered files, steps, early closes, and leases on directories, entries, names and ranges
         "fuse.mount:WAITING_CALLS": math.inf,
-        "fuse.mount:MountSettings": functools.partial(settings, creates_locally=False),
+        "fuse.mount:MountSettings": functools.partial(settings.MountSettings, deferred_max=settings.Deferred.NOTHING),
         "meta.early_claims:EarlyClaims.is_wanted": _returning(False),
         "data.file_data:FileData.append_in_memory": _returning(False),
         "vfs.write_gathering:WriteGathering._permit": _returning(False),

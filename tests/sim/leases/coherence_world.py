@@ -19,6 +19,7 @@ import trio
 from harness.in_process.metadata import LAYOUT
 from shoalfs.base.errors import ShoalError
 from shoalfs.base.ids import ROOT_INODE, InodeId
+from shoalfs.fs.base.settings import Deferred
 from shoalfs.fs.meta.metadata_cache import MetadataCache
 from shoalfs.fs.meta.open_handles import OpenHandles
 from shoalfs.mds import messages as m
@@ -76,7 +77,7 @@ class CheckedMount(Mount, Hindered):
 
     async def run(self, *, task_status: trio.TaskStatus[None]) -> None:
         handles, cache = OpenHandles(self.linux.device.native), self.linux.device.cache
-        async with self.serving(handles, cache, creates_locally=False) as (parts, nursery):
+        async with self.serving(handles, cache, deferred_max=Deferred.NOTHING) as (parts, nursery):
             self.session, self.metadata = parts.core.session, parts.core.metadata
             self._doubt, self.metadata.invalidate_doubtful = self.metadata.invalidate_doubtful, self._decided
             self._mutate, self.metadata.mutate = self.metadata.mutate, self._noted_mutate

@@ -142,7 +142,7 @@ def test_options_of_mount_8():
     options = mount_options(load(None, {**settings, "mount.mds": ["tcp:a:1"]}), "/mnt")
     table = options.table
     assert (table.read_only, table.no_exec, table.attr_timeout_ms, table.subdir) == (True, True, 5, "/a/b")
-    assert (options.budget.cache_bytes, options.settings.durable_close) == (1 << 30, True)
+    assert (options.budget.cache_bytes, options.settings.syncs_at_close) == (1 << 30, True)
 
 
 def test_options_that_every_filesystem_has():

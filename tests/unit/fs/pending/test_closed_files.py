@@ -14,6 +14,7 @@ from harness.in_process.vfs_world import world
 from shoalfs.base.errors import DeadlineExceeded, PeerUnreachable, PosixError
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.limits import CLOSED_BYTES_MAX
+from shoalfs.fs.base.settings import Deferred
 from shoalfs.mds import messages as m
 from unit.fs.meta.test_metadata_cache import leased
 from unit.fs.pending.test_directory_leases import ROOT, TTL_MS, alone, changes, listed
@@ -285,7 +286,7 @@ async def test_a_close_beyond_the_bound_waits_for_room_and_not_for_its_own_commi
 
 async def test_with_durable_closes_each_waits(cluster, nothing_by_itself):
     async with alone(cluster) as (one, directory):
-        vars(one.parts.core.settings)["durable_close"] = True
+        vars(one.parts.core.settings)["_deferred"] = Deferred.OPEN_FILES
         ino = await one.write_file(b"f", b"data", directory)
         assert ino not in one.new_files
 
