@@ -5,7 +5,7 @@ would cost more than creating them does.
 """
 
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from shoalfs.base.bounded_dict import BoundedDict
 from shoalfs.base.ids import InodeId
@@ -48,9 +48,9 @@ class WrittenFiles:
             self._shared[inode.ino] = invalidate
         return data
 
-    def unshare(self, ino: InodeId) -> None:
-        """Have :meth:`take_unshared` return this file, which is here, once more."""
-        self._unshared.add(ino)
+    def unshare(self, inos: Iterable[InodeId]) -> None:
+        """Have :meth:`take_unshared` return those of these files that are here, once more."""
+        self._unshared.update(filter(self.inodes.__contains__, inos))
 
     def take_unshared(self, near: InodeId, count_max: int) -> list[InodeId]:
         """The files that were created at about the same time as ``near``, and that this has not returned yet."""

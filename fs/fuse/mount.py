@@ -474,6 +474,10 @@ def _reading_natively(options: MountOptions, core: Core) -> AbstractAsyncContext
     return reads.running(options.budget.share)
 
 
+def _waiting_calls(settings: MountSettings) -> int:
+    return 0 if settings.defers(Deferred.OUTSIDE_BURSTS) else WAITING_CALLS
+
+
 def _handlers(
     mount: _Mount,
     connection: Connection,
@@ -490,8 +494,7 @@ def _handlers(
     moved = MovedInodes(loader.shim, kernel, parts.core, root, nursery)
     pages = DirectoryPages(vfs, lambda: kernel.keeps_names, timeouts, moved.listed)
     mapped = MappedPages(mount.handles, kernel, vfs.files)
-    waiting_calls = 0 if parts.core.settings.defers(Deferred.OUTSIDE_BURSTS) else WAITING_CALLS
-    bursts = ThreadBursts(loader.shim, parts.pending, waiting_calls)
+    bursts = ThreadBursts(loader.shim, parts.pending, _waiting_calls(parts.core.settings))
     operations = Operations(
         vfs, locks, credentials, kernel, root, timeouts, mapped, written, always=always, reports=reports, bursts=bursts
     )

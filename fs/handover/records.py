@@ -13,6 +13,7 @@ rule: what a reply promises is committed before the reply.
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
+from itertools import repeat
 from typing import Any, Final
 
 import lmdb
@@ -153,6 +154,12 @@ class Table[K, V]:
 
     def put(self, key: K, value: V) -> None:
         self._changes[self._prefix + _encode(key)] = _encode(value)
+
+    def put_each(self, keys: Iterable[K], value: V) -> None:
+        self._changes.update(zip(map(self._prefix.__add__, map(_encode, keys)), repeat(_encode(value))))
+
+    def remove_each(self, keys: Iterable[K]) -> None:
+        self._changes.update(zip(map(self._prefix.__add__, map(_encode, keys)), repeat(None)))
 
     def put_now(self, rows: Mapping[K, V], without: Iterable[K] = ()) -> None:
         """Commit these rows, the removal of those ``without``, and nothing else: the caller may be in the middle of

@@ -119,8 +119,7 @@ class KeptSteps(StepRecords):
         return Inherited(left, batches, written, self.unreleased.read(), self._lost.read())
 
     def leasing(self, inos: Iterable[InodeId]) -> None:
-        for ino in inos:
-            self.unreleased.put(ino, True)
+        self.unreleased.put_each(inos, True)
 
     def note_loss(self, ino: InodeId, *, is_unreported: bool) -> None:
         if is_unreported:

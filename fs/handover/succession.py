@@ -17,7 +17,7 @@ bytes.
 import logging
 import os
 import socket
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager, closing, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -198,11 +198,11 @@ class Succession(Handover):
     def applied_before(self, op: int) -> bytes | None:
         return self.requests.applied_before(op)
 
-    def release_queued(self, ino: InodeId) -> None:
-        self.steps.leasing((ino,))
+    def release_queued(self, inos: Iterable[InodeId]) -> None:
+        self.steps.leasing(inos)
 
-    def release_sent(self, ino: InodeId) -> None:
-        self.steps.unreleased.remove(ino)
+    def release_sent(self, inos: Iterable[InodeId]) -> None:
+        self.steps.unreleased.remove_each(inos)
 
     @property
     def has_changes(self) -> bool:

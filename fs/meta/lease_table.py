@@ -83,14 +83,14 @@ class LeaseCache:
       that are evicted. None stands for all.
     * ``on_names_evicted`` gets a directory of which names are no longer known, although they may be unchanged.
     * ``on_reduced`` gets a directory of which only the names that exist stay.
-    * ``on_write_gone`` is called for each write lease before it is dropped.
+    * ``on_write_gone`` is called with write leases before they are dropped.
     * ``on_trimmed`` gets an evicted inode: the kernel must not keep what no later invalidation would name."""
 
     def __init__(
         self,
         on_invalid: OnInvalid = lambda inodes, names: None,
         on_names_evicted: Callable[[InodeId], None] = lambda directory: None,
-        on_write_gone: Callable[[InodeId], None] = lambda ino: None,
+        on_write_gone: Callable[[Sequence[InodeId]], None] = lambda inos: None,
         on_trimmed: Callable[[InodeId], object] = lambda ino: None,
         share: float = 1.0,
         shared: SharedInodes | None = None,
@@ -367,15 +367,15 @@ class LeaseCache:
         if len(self.reduced) > REDUCED_MAX:
             self.drop(directories=(next(iter(self.reduced)),))
 
-    def drop_write(self, ino: InodeId) -> None:
-        """Drop the write lease on ``ino``, also if the reply to a request in progress would grant it."""
-        self._on_write_gone(ino)
-        if ino in self.writes and self.directories.leases:
-            self.directories.invalidate((ino,), ((ino, None),))
+    def drop_write(self, *inos: InodeId) -> None:
+        """Drop these write leases, also if the reply to a request in progress would grant them."""
+        self._on_write_gone(inos)
+        if self.directories.leases and (held := self.writes.intersection(inos)):
+            self.directories.invalidate(held, [(ino, None) for ino in held])
         for asking in self._asking:
-            asking.writes.add(ino)
-        self.writes.discard(ino)
-        self.shared.claims.end_in((ino,))
+            asking.writes.update(inos)
+        self.writes.difference_update(inos)
+        self.shared.claims.end_in(inos)
 
     def drop_claim(self, name: Name) -> None:
         """End the claim on a name that another client asks for, also if a reply in progress would grant it."""

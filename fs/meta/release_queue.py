@@ -6,7 +6,7 @@ same inode: the service would count the file as closed, and remove it when it is
 """
 
 import logging
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from itertools import filterfalse, islice
 
 import trio
@@ -24,14 +24,14 @@ _DELAY_S = 0.05  # closes within this time are sent together
 
 
 class ReleaseQueue:
-    """The queue of closed inodes. ``run`` must be running. ``on_added`` is called when an inode enters the queue,
-    ``on_sent`` after its RELEASE was sent, whether or not that succeeded."""
+    """The queue of closed inodes. ``run`` must be running. ``on_added`` is called when inodes enter the queue,
+    ``on_sent`` after their RELEASE was sent, whether or not that succeeded."""
 
     def __init__(
         self,
         metadata: Metadata,
-        on_added: Callable[[InodeId], None] = lambda ino: None,
-        on_sent: Callable[[InodeId], None] = lambda ino: None,
+        on_added: Callable[[Sequence[InodeId]], None] = lambda inos: None,
+        on_sent: Callable[[Sequence[InodeId]], None] = lambda inos: None,
         changed: Callable[[], Collection[InodeId]] = tuple,
     ) -> None:
         self.batches = 0  # that were sent
@@ -52,12 +52,13 @@ class ReleaseQueue:
         """Another client is about to need what is queued."""
         self._hurry.set()
 
-    def add(self, ino: InodeId, *, is_counted: bool = True) -> None:
-        """The last handle on ``ino`` is closed, or its write lease is released. ``is_counted`` False: the leader may
-        not count it as open. The queue is bounded by the number of inodes that were open or leased."""
-        self._pending[ino] = is_counted
-        self._on_added(ino)
-        self._work.set()
+    def add(self, *inos: InodeId, is_counted: bool = True) -> None:
+        """The last handles on these are closed, or their write leases are released. ``is_counted`` False: the leader
+        may not count them as open. The queue is bounded by the number of inodes that were open or leased."""
+        if inos:
+            self._pending.update(dict.fromkeys(inos, is_counted))
+            self._on_added(inos)
+            self._work.set()
 
     def __contains__(self, ino: InodeId) -> bool:
         """Whether a release of the inode is queued or being sent."""
@@ -66,9 +67,6 @@ class ReleaseQueue:
     def among(self, inos: Collection[InodeId]) -> set[InodeId]:
         """The inodes among these that the queue contains."""
         return self._pending.keys() & inos | self._sending.intersection(inos)
-
-    def is_queued(self, ino: InodeId) -> bool:
-        return ino in self._pending
 
     def take_back(self, ino: InodeId) -> bool | None:
         """Cancel a queued release of ``ino``. Returns whether there was one; None: it is being sent, or the leader may
@@ -123,8 +121,7 @@ class ReleaseQueue:
                 self.batches += 1
                 self._sending.clear()
                 self._wake_waiters()
-            for ino in batch:
-                self._on_sent(ino)
+            self._on_sent(batch)
 
     def _wake_waiters(self) -> None:
         sent, self._sent = self._sent, trio.Event()

@@ -1,6 +1,7 @@
 """CacheListener: keeps the requests of the metadata cache in order with the changes that are not committed yet."""
 
 import errno
+from collections.abc import Iterable
 from typing import Final, cast
 
 import trio
@@ -73,6 +74,9 @@ class CacheListener:
 
     def revoke(self, directory: InodeId | None) -> None:
         self._native.revoke(directory)
+
+    def revoke_each(self, inos: Iterable[InodeId]) -> None:
+        self._native.revoke_each(inos)
 
     def limit_buffers(self) -> None:
         self._native.limit()

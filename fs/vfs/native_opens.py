@@ -1,5 +1,7 @@
 """NativeOpens: lets the native extension open, read and close the files of which all is known here."""
 
+from collections.abc import Collection
+from itertools import filterfalse
 from typing import Final
 
 from shoalfs.base.ids import InodeId
@@ -57,15 +59,15 @@ class NativeOpens:
                 if (inode := self._metadata.known(other)) is not None:
                     self._repeats.written(inode)
 
-    def released(self, ino: InodeId) -> None:
-        """The leader no longer counts the file as open here."""
-        if ino in self._file_table.written.inodes:
-            self._file_table.written.unshare(ino)
-            return
-        if (file := self._file_table.find(ino)) is not None and (inode := self._metadata.known(ino)) is not None:
-            self._offer(inode, file)
-            if file.has_own_pages:
-                self._repeats.written(inode)
+    def released(self, inos: Collection[InodeId]) -> None:
+        """The leader no longer counts these files as open here."""
+        written = self._file_table.written
+        written.unshare(inos)
+        for ino in filterfalse(written.inodes.__contains__, inos):
+            if (file := self._file_table.find(ino)) is not None and (inode := self._metadata.known(ino)) is not None:
+                self._offer(inode, file)
+                if file.has_own_pages:
+                    self._repeats.written(inode)
 
     def has_all(self, ino: InodeId) -> bool:
         """Whether the file can be read without a request: its bytes are known here, or the kernel has them."""

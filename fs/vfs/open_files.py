@@ -440,7 +440,7 @@ class OpenFiles:
             kept.closed()
         if is_kept:
             self._handles.registered.discard(ino)
-            self.native.released(ino)
+            self.native.released((ino,))
         elif ino in self._handles.registered:
             self._handles.registered.remove(ino)
             self._releases.add(ino)

@@ -12,7 +12,7 @@ the bottom up. Some need each other; the lower one then gets one of the last met
 import logging
 import os
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
 
 import trio
@@ -75,11 +75,11 @@ class Handover:
         """The outcome of this operation, if the previous process has applied it for the current request."""
         return None
 
-    def release_queued(self, ino: InodeId) -> None:
-        """The leader has yet to learn that the file is closed."""
+    def release_queued(self, inos: Iterable[InodeId]) -> None:
+        """The leader has yet to learn that these files are closed."""
 
-    def release_sent(self, ino: InodeId) -> None:
-        """The leader was sent all reports about the file."""
+    def release_sent(self, inos: Iterable[InodeId]) -> None:
+        """The leader was sent all reports about these files."""
 
 
 class Parts:
@@ -258,9 +258,9 @@ class Parts:
     def _stepped(self) -> Collection[InodeId]:
         return self.pending.stepped
 
-    def _revoke(self, ino: InodeId) -> None:
-        self.pending.listener.revoke(ino)
-        self.core.session.locks.lease_ended(ino)
+    def _revoke(self, inos: Sequence[InodeId]) -> None:
+        self.pending.listener.revoke_each(inos)
+        self.core.session.locks.leases_ended(inos)
 
     def _find_file(self, ino: InodeId) -> FileData | None:
         return self.core.files.find(ino)
@@ -292,7 +292,6 @@ class Parts:
     def _drain(self, ino: InodeId | None) -> None:
         self.pending.drain(ino)
 
-    def _release_sent(self, ino: InodeId) -> None:
-        self._opens.released(ino)
-        if not self.core.releases.is_queued(ino):
-            self._handover.release_sent(ino)
+    def _release_sent(self, inos: Sequence[InodeId]) -> None:
+        self._opens.released(inos)
+        self._handover.release_sent({*inos} - self.core.releases.among(inos))

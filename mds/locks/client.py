@@ -290,9 +290,10 @@ class LockClient:
         if self._is_leased(ino):
             self._delegated[ino] = True
 
-    def lease_ended(self, ino: InodeId) -> None:
+    def leases_ended(self, inos: Iterable[InodeId]) -> None:
         """:meth:`publish` must follow before the leader learns that."""
-        self._delegated.pop(ino, None)
+        for ino in inos:
+            self._delegated.pop(ino, None)
 
     def _set_locally(self, lock: Lock) -> Lock | None:
         conflict = self._table.set(_ME, lock)
@@ -300,7 +301,7 @@ class LockClient:
         return conflict
 
     def _requesting(self, ino: InodeId) -> Counting:
-        self.lease_ended(ino)
+        self.leases_ended((ino,))
         if self._is_leased(ino):
             self._delegated[ino] = False
         return self._requests.during((ino,))

@@ -53,9 +53,9 @@ static void free_pages(struct blocks *blocks, uint32_t block)
     blocks->sizes[block] = 0;
 }
 
-void blocks_give(struct blocks *blocks, uint32_t block)
+void blocks_give(struct blocks *blocks, uint32_t block, size_t kept_bytes)
 {
-    if (blocks->resident_bytes > BUFFERED_BYTES_ALL_MAX)
+    if (blocks->resident_bytes > kept_bytes && blocks->resident_bytes > IDLE_BYTES_MAX)
         free_pages(blocks, block);
     blocks->free[blocks->free_count++] = block;
 }

@@ -29,8 +29,8 @@ bool blocks_take(struct blocks *blocks, uint32_t *block);
 /* The first ``size`` bytes of the block are about to be written. */
 void blocks_use(struct blocks *blocks, uint32_t block, size_t size);
 
-/* Free blocks keep their pages, up to BUFFERED_BYTES_ALL_MAX in all: new pages cost more than the copy into them. */
-void blocks_give(struct blocks *blocks, uint32_t block);
+/* Free blocks keep their pages, up to about ``kept_bytes`` in all: new pages cost more than the copy into them. */
+void blocks_give(struct blocks *blocks, uint32_t block, size_t kept_bytes);
 
 /* Frees most pages of the free blocks. */
 void blocks_trim(struct blocks *blocks);

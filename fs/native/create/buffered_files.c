@@ -113,7 +113,7 @@ void buffered_files_free_ended(struct buffered_files *files)
     for (struct buffered_file *file = TAILQ_FIRST(&files->lists[ENDED_FILES]), *next; file; file = next) {
         next = TAILQ_NEXT(file, link);
         if (!file->is_earlier)
-            blocks_give(&files->blocks, file->block);
+            blocks_give(&files->blocks, file->block, files->limit_bytes);
         free(file);
     }
     TAILQ_INIT(&files->lists[ENDED_FILES]);

@@ -98,6 +98,7 @@ class NativeCreates:
         self._native = cast("Creates", native)  # without the extension no directory is granted, and no call made
         self._session = core.session
         self._defers = core.settings.defers
+        self._share = min(core.settings.budget.share, 1)
         self._files = core.files
         self._handles = core.handles
         self._closes = closes
@@ -212,7 +213,7 @@ class NativeCreates:
             return
         pools, dirty_bytes = self._pools.keys(), self.files.chunked_bytes
         spare_bytes = 0 if self._late or self._files.fence.is_up else self._reservation.spare_bytes(pools) // 2
-        bytes_max = min(dirty_bytes + spare_bytes, self._closes.room_bytes + _SPARE_BYTES)
+        bytes_max = min(dirty_bytes + spare_bytes, int(self._closes.room_bytes * self._share) + _SPARE_BYTES)
         files_max = _SPARE_FILES + (0 if self._queue.has_many_files else self._closes.room)
         self._reservation.aside_bytes = self._native.limit_buffered(bytes_max, files_max) - dirty_bytes
 
@@ -350,6 +351,13 @@ class NativeCreates:
             self._admitted.pop(node, None)
         if not self._granted:
             self.limit()
+
+    def revoke_each(self, inos: Iterable[InodeId]) -> None:
+        """:meth:`revoke` for inodes of any kind, of which the extension has few."""
+        self._take_gathered()
+        for ino in inos if self._granted else ():
+            if ino in self.files.inodes or self._handles.node_of(ino) in self._granted:
+                self.revoke(ino)
 
     def retire_numbers(self, first: int) -> None:
         """The leader will soon refuse the inode numbers below this one. Afterwards the extension has none of them,

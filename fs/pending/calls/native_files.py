@@ -178,8 +178,7 @@ class NativeFiles:
             cache.own_names(directory, some)
         cache.writes.update(leased)
         self._own.entries.born(*leased)
-        for ino in released:
-            self._core.releases.add(ino)
+        self._core.releases.add(*released)
         self._limit()
         files.counters["plain_files"] += len(leased) + len(released)
 

@@ -14,7 +14,7 @@ releases the leases of all that it has made or closed as soon as another mount w
 import logging
 from collections import OrderedDict
 from collections.abc import Collection, Iterable, Iterator
-from itertools import chain, islice, takewhile
+from itertools import chain, filterfalse, islice, takewhile
 from typing import Final
 
 import trio
@@ -292,11 +292,10 @@ class EntryLeases:
 
     def _release_idle(self, inos: list[InodeId]) -> None:
         self._handles.invalidator.opens(*inos)  # this counts the opens of the native extension
-        busy = self._in_use(inos)
-        for ino in inos:
-            if ino not in busy:
+        if idle := [*filterfalse(self._in_use(inos).__contains__, inos)]:
+            for ino in idle:
                 del self._until_s[ino]
-                for some in (self._own, self._closed, self._refused):
-                    some.discard(ino)
-                self._cache.drop_write(ino)
-                self._releases.add(ino, is_counted=False)
+            for some in (self._own, self._closed, self._refused):
+                some.difference_update(idle)
+            self._cache.drop_write(*idle)
+            self._releases.add(*idle, is_counted=False)

@@ -131,9 +131,9 @@ def mutations_overtake_what_was_made(patch: Patch) -> None:
 def the_compiled_part_goes_on_after_the_lease_was_called_back(patch: Patch) -> None:
     real = LeaseCache.drop_write
 
-    def drop_write(self: Any, ino: Any) -> None:
-        self._on_write_gone = lambda ino: None
-        real(self, ino)
+    def drop_write(self: Any, *inos: Any) -> None:
+        self._on_write_gone = lambda inos: None
+        real(self, *inos)
 
     patch.setattr(LeaseCache, "drop_write", drop_write)
 

@@ -94,7 +94,8 @@ async def test_a_name_that_python_makes_is_not_free_for_the_extension(buffering)
 
 async def test_the_extension_learns_of_rights_that_have_changed_while_no_name_was_claimed(buffering, monkeypatch):
     async with buffering() as (one, two, directory):
-        monkeypatch.setattr(one.pending.listener, "revoke", lambda _: None)  # as if the mount had no lease to recall
+        for name in ("revoke", "revoke_each"):
+            monkeypatch.setattr(one.pending.listener, name, lambda _: None)  # as if the mount had no lease to recall
         monkeypatch.setattr(one.pending._native, "_unclaimed", Mock(__bool__=lambda _: False))
         await two.vfs.attributes.setattr(m.SetAttr(ROOT, directory, mode=0o2777, gid=7))
         assert one.compiled.granted[directory].gid == NOT_INHERITED

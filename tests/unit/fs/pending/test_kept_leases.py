@@ -225,7 +225,7 @@ async def test_steps_that_wait_behind_locks_are_not_sent_under_the_next_session(
         await write(one, b"db", os.O_WRONLY, b"one")
         await one.session.mutate(m.Op.END_SESSION, m.EndSession(one.session.session), Nothing)
         await write(two, b"db", os.O_WRONLY, b"two")
-        locks.lease_ended(ino)
+        locks.leases_ended([ino])
         nursery.start_soon(one.commits.commit_queue)
         with pytest.raises(SessionGone):
             await locks.publish()
