@@ -34,6 +34,8 @@ def save_and_kill(
     """``top`` is a directory on the cluster's own mount."""
     (model := scratch / "model").mkdir()
     (left := scratch / "points").write_text("\n".join(points))
+    if journal_mount.LATER in points:
+        (scratch / "large").touch()  # checkpoints would hide what is left of committed files
     with Held(cluster, program=(journal_mount.__file__, scratch), release=release) as held:
         calls = SavingCalls((here := held.point / top.name, model), f"{points[0]} {seed}")
         try:
@@ -50,7 +52,7 @@ def save_and_kill(
 
 
 @pytest.mark.long
-@pytest.mark.in_ci("before emptying")
+@pytest.mark.in_ci("after learning")
 @pytest.mark.parametrize("point", OF_SERVERS)
 def test_a_kill_with_a_full_queue_loses_nothing(cluster: Cluster, mnt: Path, tmp_path: Path, point: str):
     save_and_kill(cluster, mnt, tmp_path, [point])
@@ -71,8 +73,9 @@ def test_a_planted_fault_is_found(fresh: Cluster, tmp_path: Path, name: str):
     catalogue.plant(name, release)
     (top := fresh.point / "top").mkdir()
     fault = catalogue.JOURNAL_FAULTS[name]
+    point = journal_mount.LATER if "end_native_files" in fault.actions else "before a reply"
     with pytest.raises((AssertionError, OSError), match=fault.verdict):
-        save_and_kill(fresh, top, tmp_path, ["before a reply"], fault.seed, str(release))
+        save_and_kill(fresh, top, tmp_path, [point], fault.seed, str(release))
 
 
 @pytest.mark.release

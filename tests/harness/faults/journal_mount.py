@@ -1,9 +1,10 @@
 """`hoarding_mount.py`, whose server is killed at points of its journal: ``journal_mount.py DIRECTORY mount ...``.
 
 ``DIRECTORY/points`` has one of POINTS on each line. The server dies at the first, as soon as its queue has been full,
-and removes that line. Its successor goes on with the next.
+and removes that line. Its successor goes on with the next. The journal is small, unless ``DIRECTORY/large`` exists.
 """
 
+import math
 import os
 import runpy
 import signal
@@ -19,6 +20,7 @@ from shoalfs.fs.pending.queue.batches import Batches
 from shoalfs.fs.pending.queue.change_queue import ChangeQueue
 
 FULL_FILES = 500  # the extension is crowded at 576
+LATER = "when the queue fills again"  # its new files have the blocks of committed ones
 
 _CALLS = {
     "a commit": (journal.Journal, "append"),
@@ -33,9 +35,9 @@ _CALLS = {
     "a takeover": (KeptBuffered, "take_left"),
     "taking a file": (KeptBuffered, "_record_left"),
 }
-POINTS = [f"{when} {name}" for name in _CALLS for when in ("before", "after")]
+POINTS = [f"{when} {name}" for name in _CALLS for when in ("before", "after")] + [LATER]
 
-was_full = False
+was_full, left_files = False, math.inf  # the fewest that it has had since
 
 
 def passes(point: str) -> None:
@@ -58,15 +60,20 @@ def watch(name: str, owner: type, method: str) -> None:
 
 
 def queue_and_look(self: NativeFiles, *arguments) -> None:
-    global was_full
+    global was_full, left_files
     queue_closed(self, *arguments)
     was_full |= len(self.inodes) >= FULL_FILES
+    if was_full and len(self.inodes) < FULL_FILES:
+        left_files = min(left_files, len(self.inodes))
+    if len(self.inodes) >= left_files + 50:
+        passes(LATER)
 
 
 if __name__ == "__main__":
     directory, queue_closed = sys.argv[1], NativeFiles.queue_closed
     NativeFiles.queue_closed = queue_and_look
-    journal.JOURNAL_BYTES = 256 << 10
+    if not Path(directory, "large").exists():
+        journal.JOURNAL_BYTES = 256 << 10
     for name, (owner, method) in _CALLS.items():
         watch(name, owner, method)
     runpy.run_path(str(Path(__file__).parents[1] / "daemons/hoarding_mount.py"))

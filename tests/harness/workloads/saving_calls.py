@@ -3,6 +3,7 @@
 import os
 import random
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack
 from itertools import count
 from pathlib import Path
 
@@ -41,15 +42,12 @@ class SavingCalls:
                 yield chance.choice((self._link, self._unlink, self._symlink))(chance.choice(self._saved[-20:]))
 
     def _write(self, name: str, data: bytes) -> Iterator[None]:
-        files = [(top / name).open("xb", buffering=0) for top in self._tops]
-        try:
+        with ExitStack() as opened:
+            files = [opened.enter_context((top / name).open("xb", buffering=0)) for top in self._tops]
             for part in data[:100], data[100:]:
                 for file in files:
                     file.write(part)
                 yield
-        finally:
-            for file in files:
-                file.close()
         yield
 
     def _set_times(self, name: str) -> None:
@@ -71,5 +69,6 @@ class SavingCalls:
         self._each(lambda path: path.symlink_to(name), f"tmp/{next(self._numbers)}")
 
     def end(self) -> None:
-        for program in self._programs:
-            program.close()
+        with ExitStack() as ends:  # each is closed, also if one fails
+            for program in self._programs:
+                ends.callback(program.close)
