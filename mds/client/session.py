@@ -244,8 +244,7 @@ class MdsClient:
         self.leased_until = 0.0  # see the module's description; on boot_time()
         self.is_fenced = False  # the leader is known to end this session, whatever the lease clock says
         self._awaiting_lease.unpark_all()
-        self.takes_steps = self._takes_packed_files = self._takes_folded_files = False  # as in Renewed
-        self._has_left_steps = False  # the last batch was applied in part, perhaps because it was folded
+        self.takes_steps = self._takes_packed_files = False  # as in Renewed
         self.steps_max = 0  # as in Mutated
         self.voters, self.room, self.use_ms = 0, Room(), 0  # as in Renewed
         self.map = opened.map  # the newest that was seen
@@ -455,9 +454,8 @@ class MdsClient:
         unknown: a call with the same number and the same steps finds it out, and applies nothing twice.
         """
         session, sent, after = self.session, [], None
-        folds = self._takes_folded_files and not (self._has_left_steps or self.ids.maps_ids)
         for at, steps in enumerate(commands):
-            request = Steps(tuple(packed(steps, folds=folds) if self._takes_packed_files else steps), after)
+            request = Steps(tuple(packed(steps) if self._takes_packed_files else steps), after)
             sent.append(command_of(Op.STEPS, request, STEPS_SLOTS[at], number))
             after = STEPS_SLOTS[at], number, len(steps)
         self._ledger.sending(session, sent)
@@ -468,8 +466,6 @@ class MdsClient:
         else:
             self.steps_max = reply.steps_max
             answers = [_answer(outcome, Stepped) for outcome in reply.outcomes]
-            tried = sum(len(answer.outcomes) for answer in answers if isinstance(answer, Stepped))
-            self._has_left_steps = tried < sum(map(len, commands))
             if SessionGone not in map(type, answers):
                 return answers, bool(reply.leased) and all(reply.leased), reply.directories
         await self._reopen(session)
@@ -600,7 +596,7 @@ class MdsClient:
         self.ttl_ms, self.voters, self.room = reply.ttl_ms, reply.voters, reply.room
         self.owners.limit(reply.room.limits_owners)
         self.takes_steps, self.use_ms = reply.takes_steps, reply.use_ms
-        self._takes_packed_files, self._takes_folded_files = reply.takes_packed_files, reply.takes_folded_files
+        self._takes_packed_files = reply.takes_packed_files
 
     def _learn_access(self, reply: Renewed) -> None:
         self.ids.learn(reply.grants)

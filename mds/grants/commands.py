@@ -130,8 +130,6 @@ def _admitted_steps(reach: Reach, session: SessionId, request: m.Steps) -> m.Ste
                 directories[step.ino] = made[step.ino]
     if not reach.restricted.maps_ids:
         return request
-    if any(map(packed_files.order_in, request.steps)):
-        raise BadMessage("a client whose ids are mapped may not fold steps")
     was_packed = len(steps) > len(request.steps)
     return m.Steps(tuple(packed_files.packed(steps) if was_packed else steps), request.after)
 

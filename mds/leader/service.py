@@ -25,7 +25,7 @@ from shoalfs.base.ids import ROOT_INODE, InodeId, SessionId
 from shoalfs.base.limits import CLAIMS_MAX, CLOSED_BYTES_MAX, FETCH_BATCH_MAX, READS_NOTED_MAX
 from shoalfs.base.method import Method, Nothing
 from shoalfs.base.metrics.registry import REGISTRY
-from shoalfs.base.versions import FOLDED_FILES, PREALLOCATION
+from shoalfs.base.versions import PREALLOCATION
 from shoalfs.mds import messages as m
 from shoalfs.mds.cluster import map_store
 from shoalfs.mds.leader import peer_pace
@@ -553,7 +553,6 @@ class MdsService:
             time_ns=self._batcher.now_ns(),
             use_ms=self._expiry.use_ms,
             takes_packed_files=True,
-            takes_folded_files=FOLDED_FILES.is_in(reads.cluster_version(txn)),
         )
 
     async def _release_files(self, call: Call, request: m.Release, payload: memoryview) -> Any:

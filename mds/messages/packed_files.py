@@ -4,33 +4,27 @@ Packing loses nothing: :func:`unpacked` returns the steps that :func:`packed` wa
 these steps.** Each has its own outcome, so replies do not show in which form a batch was sent, and a batch may be
 repeated in the other form.
 
-From cluster version 17 on it may be **folded**: a later rename of one of its files, or a change of its times or mode,
-is part of that file's row. Other steps between its files follow it. The leader applies all of these together, and gives
-each its outcome in the original order; or it tries none, and the client sends them again without folding.
-
 What files have in common stands once: their *kind*, and the *part* with the targets that have confirmed their chunks.
 The rest is in columns. These are opaque bytes to the layers that only pass a step on, and their types skip no unknown
 field, so they cannot be nested deeply. They are a part of the log's format: another field needs another step.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import groupby
 from typing import Annotated, Any, Final
 
 import msgspec
-from msgspec.structs import replace
 
 from shoalfs.base.ids import ChunkId, InodeId, TargetId
 from shoalfs.base.method import Message
-from shoalfs.mds.messages.namespace import NOW, Create, NewAttributes, Rename, SetAttr
-from shoalfs.mds.messages.new_files import is_plain_mode
-from shoalfs.mds.messages.operations import FOOTPRINTS, NEW_FILES, STEPS_TOGETHER_MAX, Op, Step, names_of
+from shoalfs.mds.messages.namespace import Create, NewAttributes
+from shoalfs.mds.messages.operations import NEW_FILES, STEPS_TOGETHER_MAX, Op, Step
 from shoalfs.mds.messages.records import Credentials, Extent, Receipt
 
 PACKED_MIN: Final = 4  # fewer files cost less as single steps
 # Unpacking repeats a kind and a part for each file, so their sizes bound the work of a command.
 _GROUPS_MAX: Final = 256
 _RECEIPTS_MAX: Final = 16
-FILE, FOLDED, DEFERRED = range(3)  # what has become of a step in a folded NEW_FILES
 
 Part = Annotated[tuple[tuple[TargetId, int, bool], ...], msgspec.Meta(max_length=_RECEIPTS_MAX)]
 """The receipts of a chunk, without its number and hash: target, epoch, and whether the copy is durable."""
@@ -95,39 +89,14 @@ class _Body(Message, frozen=True, gc=False):
     columns: memoryview  # the encoded NewFiles
 
 
-class _FoldedBody(_Body, frozen=True, gc=False):
-    order: Annotated[bytes, msgspec.Meta(max_length=STEPS_TOGETHER_MAX)] = b""  # FILE, FOLDED or DEFERRED for each step
-
-
-class _Row(msgspec.Struct, gc=False):
-    """A file's element of each column, with its kind and its part in the place of their indexes."""
-
-    kind: FileKind
-    name: bytes
-    ino: InodeId
-    step_ns: int | None
-    atime_ns: int | None
-    mtime_ns: int | None
-    ctime_ns: int | None
-    directory_ns: int | None
-    claimed_ns: int | None
-    data: bytes
-    chunk: int
-    chunk_bytes: int
-    chunk_hash: bytes
-    part: Part
-
+_Row = tuple[Any, ...]
+"""A file's element of each column, with its kind and its part in the place of their indexes."""
 
 _CREATE: Final = int(Op.CREATE)
 _UNREADABLE: Final = (msgspec.DecodeError, RecursionError)
 _encode: Final = msgspec.msgpack.Encoder().encode
 _create: Final = msgspec.msgpack.Decoder(Create).decode
 _body: Final = msgspec.msgpack.Decoder(_Body).decode
-_folded_body: Final = msgspec.msgpack.Decoder(_FoldedBody).decode
-_FOLLOWING: Final[dict[int, Callable[[msgspec.Raw], Any]]] = {
-    op: msgspec.msgpack.Decoder(FOOTPRINTS[op].request).decode for op in (Op.RENAME, Op.SETATTR, Op.LINK, Op.UNLINK)
-}
-"""The steps that may be folded or deferred."""
 _names: Final = msgspec.msgpack.Decoder(NewNames).decode
 _files: Final = msgspec.msgpack.Decoder(NewFiles).decode
 
@@ -135,7 +104,7 @@ _files: Final = msgspec.msgpack.Decoder(NewFiles).decode
 # --- packing ---------------------------------------------------------------------------------------------------------
 
 
-def packed(steps: Sequence[Step], *, folds: bool = False) -> Iterator[Step]:
+def packed(steps: Sequence[Step]) -> Iterator[Step]:
     """Yield the steps, with those in one NEW_FILES that follow each other and fit its columns.
 
     They take no more than their bodies and COMMAND_OVERHEAD_BYTES for each, and mostly far less.
@@ -143,80 +112,12 @@ def packed(steps: Sequence[Step], *, folds: bool = False) -> Iterator[Step]:
     if len(steps) < PACKED_MIN:
         yield from steps
         return
-    run = _Run()
-    for step in steps:
-        if (row := _row(step)) is not None:
-            if not run.add_file(step, row):
-                yield from run.packed()
-                (run := _Run()).add_file(step, row)
-        elif not (folds and run.add_change(step)):
-            yield from (*run.packed(), step)
-            run = _Run()
-    yield from run.packed()
-
-
-class _Run:
-    """Steps that begin with a CREATE, and can be one NEW_FILES.
-
-    A file, and what is folded into it, passes the deferred steps. So it shares no name or inode with an earlier one.
-    """
-
-    def __init__(self) -> None:
-        self._steps: list[Step] = []
-        self._order = bytearray()
-        self._rows: dict[InodeId, _Row] = {}
-        self._deferred: set[InodeId | tuple[InodeId, bytes]] = set()  # the inodes and names of the deferred steps
-
-    def add_file(self, step: Step, row: _Row) -> bool:
-        if row.ino in self._rows or (self._deferred and not self._may_pass(row, row.name)):
-            return False
-        self._rows[row.ino] = row
-        self._steps.append(step)
-        self._order.append(FILE)
-        return True
-
-    def _may_pass(self, row: _Row, name: bytes) -> bool:
-        return self._deferred.isdisjoint((row.ino, row.kind.parent, (row.kind.parent, name)))
-
-    def add_change(self, step: Step) -> bool:
-        if not self._rows or step.op not in _FOLLOWING or step.at_ns is None:
-            return False
-        request, row = _FOLLOWING[step.op](step.body), self._rows.get(step.ino)
-        is_folded = row is not None and not step.replaced and self._fold(row, request, step.at_ns)
-        if not is_folded:
-            self._deferred.update((step.ino, step.replaced, *names_of(request)))
-        self._steps.append(step)
-        self._order.append(FOLDED if is_folded else DEFERRED)
-        return True
-
-    def _fold(self, row: _Row, request: Any, at_ns: int) -> bool:
-        """Give the file what its creator could have asked for at once."""
-        kind, name = row.kind, request.new_name if type(request) is Rename else row.name
-        if None in (row.atime_ns, row.mtime_ns, row.ctime_ns) or request.who.uid != kind.who[0]:
-            return False
-        if row.claimed_ns is not None or not self._may_pass(row, name):
-            return False
-        if type(request) is Rename and request.parent == request.new_parent == kind.parent and request.name == row.name:
-            row.name, row.directory_ns = name, at_ns
-        elif type(request) is SetAttr and (request.uid, request.gid, request.size_bytes) == (None, None, None):
-            if request.asks_nothing or not is_plain_mode(request.mode):
-                return False
-            if request.mode is not None:
-                row.kind = replace(kind, rights=(request.mode, *kind.rights[1:]))
-            row.atime_ns = {None: row.atime_ns, NOW: at_ns}.get(request.atime_ns, request.atime_ns)
-            row.mtime_ns = {None: row.mtime_ns, NOW: at_ns}.get(request.mtime_ns, request.mtime_ns)
+    for fits, pairs in groupby(zip(steps, map(_row, steps), strict=True), lambda pair: pair[1] is not None):
+        same, rows = zip(*pairs, strict=True)
+        if fits and PACKED_MIN <= len(same) <= STEPS_TOGETHER_MAX:
+            yield Step(NEW_FILES, msgspec.Raw(_encode((len(rows), _encode(_columns(rows))))), same[0].ino)
         else:
-            return False
-        row.ctime_ns, row.step_ns = at_ns, None if row.step_ns is None else at_ns
-        return True
-
-    def packed(self) -> Sequence[Step]:
-        rows, order = self._rows, bytes(self._order)
-        if len(rows) < PACKED_MIN or len(order) > STEPS_TOGETHER_MAX:
-            return self._steps
-        body = (len(rows), _encode(_columns(rows.values())), *((order,) if any(order) else ()))
-        deferred = (step for step, became in zip(self._steps, order, strict=True) if became == DEFERRED)
-        return Step(NEW_FILES, msgspec.Raw(_encode(body)), self._steps[0].ino), *deferred
+            yield from same
 
 
 def _row(step: Step) -> _Row | None:
@@ -237,7 +138,7 @@ def _row(step: Step) -> _Row | None:
         (given.mode, given.uid, given.gid), given.is_closed,
     )  # fmt: skip
     times_ns = step.at_ns, given.atime_ns, given.mtime_ns, given.ctime_ns, given.directory_ns, given.claimed_ns
-    return _Row(kind, request.name, request.ino, *times_ns, request.data, *stored)
+    return kind, request.name, request.ino, *times_ns, request.data, *stored
 
 
 def _chunk_of(request: Create) -> tuple[int, int, bytes, Part] | None:
@@ -257,7 +158,7 @@ def _chunk_of(request: Create) -> tuple[int, int, bytes, Part] | None:
 
 
 def _columns(rows: Iterable[_Row]) -> tuple[object, ...]:
-    kinds, *others, parts = zip(*map(msgspec.structs.astuple, rows), strict=True)
+    kinds, *others, parts = zip(*rows, strict=True)
     return *_numbered(kinds), *others, *reversed(_numbered(parts))
 
 
@@ -277,19 +178,6 @@ def count_in(step: Step) -> int:
         return _body(step.body).count
     except _UNREADABLE:
         return 1
-
-
-def order_in(step: Step) -> bytes:
-    """What has become of each step that a folded NEW_FILES stands for; empty for any other step."""
-    try:
-        return _folded_body(step.body).order if step.op == NEW_FILES else b""
-    except _UNREADABLE:
-        return b""
-
-
-def may_follow(step: Step) -> bool:
-    """Whether a folded NEW_FILES may defer this step."""
-    return step.op in _FOLLOWING
 
 
 def names_in(step: Step) -> tuple[list[tuple[InodeId, bytes]], list[InodeId]]:

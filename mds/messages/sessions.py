@@ -123,7 +123,6 @@ class Renewed(Message, frozen=True):
     time_ns: int = 0  # the leader's time of day (`mds/client/cluster_clock.py`); 0: it is unknown
     use_ms: int = 0  # how exact the uses of watched files have to be (`mds/messages/scratch.py`); 0: no file expires
     takes_packed_files: bool = False  # False: the leader is of 0.10.0, and the cluster's version is below 16
-    takes_folded_files: bool = False  # the cluster has the folded form of NEW_FILES
 
 
 RECLAIMED_LOCKS_MAX: Final = 16_384  # in one message

@@ -497,8 +497,8 @@ class ChangeQueue:
         """The ready entries at the beginning, as far as they fit into one request; and whether more are ready.
 
         The leader tries no command after one of which it has left steps, so that would travel in vain. Another command
-        therefore follows only new files without chunks and their later versions, which it has no reason to refuse, and
-        only if their outcomes fit into its reply."""
+        therefore follows only new files without chunks, which it has no reason to refuse, and only if their outcomes
+        fit into its reply."""
         batch: Batch = []
         room_bytes, outcomes_bytes, count, may_go_on = 0, 0, 0, True
         for entry in self._entries.values():
@@ -514,8 +514,7 @@ class ChangeQueue:
             batch[-1].append(entry)
             room_bytes, count = room_bytes - size_bytes, count + 1
             outcomes_bytes += CREATED_BYTES_MAX + entry.acl_bytes
-            is_certain = (step.op == _CREATE or isinstance(entry, NativeEntry)) and not entry.has_receipts
-            may_go_on &= is_certain and outcomes_bytes <= STEP_OUTCOMES_BYTES_MAX
+            may_go_on &= step.op == _CREATE and not entry.has_receipts and outcomes_bytes <= STEP_OUTCOMES_BYTES_MAX
             if entry.has_more:
                 break
         return batch, False

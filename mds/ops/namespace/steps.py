@@ -4,8 +4,7 @@ All of them are one command, so they are applied once however often they are sen
 its own operation, with all its checks, or with the same result in a run (`mds/ops/namespace/file_run.py`). The leases
 decide the outcome, so a step is refused only if they were lost, or if the chunks of a file are not accepted.
 
-* A NEW_FILES stands for the CREATE steps that are packed in it (`mds/messages/packed_files.py`). A folded one is
-  applied together with the steps that it has deferred, or is not tried.
+* A NEW_FILES stands for the CREATE steps that are packed in it (`mds/messages/packed_files.py`).
 * A step names the inodes that it means. One that comes late never removes a newer file of the same name.
 * What follows a refused step is not tried, because a program may have removed the original of a copy that was refused,
   or marked it as done. Nor is what follows a commit that is done only in part.
@@ -13,7 +12,7 @@ decide the outcome, so a step is refused only if they were lost, or if the chunk
 """
 
 import errno
-from itertools import compress, filterfalse, repeat
+from itertools import compress, filterfalse
 from typing import Any, Final
 
 import msgspec
@@ -21,7 +20,6 @@ import msgspec
 from shoalfs.base.errors import BadMessage, DamagedRecord, PosixError, ShoalError, wire_code
 from shoalfs.base.ids import InodeId
 from shoalfs.base.limits import STEP_COMMANDS_MAX, STEP_LINKS_MAX
-from shoalfs.base.versions import FOLDED_FILES
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import packed_files
 from shoalfs.mds.model import dentry
@@ -81,18 +79,16 @@ def steps(txn: Txn, context: Context, request: m.Steps) -> m.Stepped | m.RawStep
         if was_refused and step.op != _CREATE:
             break
         if step.op == m.NEW_FILES and takes_packed and (files := packed_files.files_in(step)) is not None:
-            if not (FOLDED_FILES.is_in(context.cluster_version) and (order := packed_files.order_in(step))):
-                left[at : at + 1] = () if run.apply_packed(files) else packed_files.steps_of(files)
-                continue
-            later = left[at + 1 : (at := at + 1 + order.count(packed_files.DEFERRED))]
-            if not _apply_folded(txn, context, run, progress, files, order, later):
-                break
+            left[at : at + 1] = () if run.apply_packed(files) else packed_files.steps_of(files)
             continue
         if step.op in IN_RUNS and not context.is_copier and (count := run.apply(left, at)):
             at += count
             continue
         at += 1
-        outcome = _apply_single(txn, context, run, progress, step)
+        run.save()
+        outcome = _try(txn, context, step, run.time_of(step.at_ns), progress)
+        outcomes.append(_encode(outcome))
+        progress.size_bytes += len(outcome.body) + len(outcome.text.encode())
         if outcome.code:
             was_refused = True
             if step.op != _CREATE or not files_go_on:
@@ -115,54 +111,13 @@ def steps(txn: Txn, context: Context, request: m.Steps) -> m.Stepped | m.RawStep
     )
 
 
-def _apply_single(txn: WriteBatch, context: Context, run: FileRun, progress: Progress, step: m.Step) -> m.Outcome:
-    run.save()
-    outcome = _try(txn, context, step, run.time_of(step.at_ns), progress)
-    progress.outcomes.append(_encode(outcome))
-    progress.size_bytes += len(outcome.body) + len(outcome.text.encode())
-    return outcome
-
-
-def _apply_folded(
-    txn: WriteBatch,
-    context: Context,
-    run: FileRun,
-    progress: Progress,
-    files: packed_files.NewFiles,
-    order: bytes,
-    deferred: list[m.Step],
-) -> bool:
-    """Apply a folded NEW_FILES and its deferred steps. Returns whether further steps may follow.
-
-    Only files have an ordinary reason to be refused, so they come first. If a deferred step is refused nevertheless,
-    the other deferred ones share that outcome.
-    """
-    outcomes, first = progress.outcomes, len(progress.outcomes)
-    counts = len(files.inos), len(order) - len(files.inos) - len(deferred), len(deferred)
-    if counts != tuple(map(order.count, range(3))) or first + len(order) > m.STEPS_TOGETHER_MAX:
-        return False
-    if not (all(map(packed_files.may_follow, deferred)) and run.apply_packed(files)):
-        return False
-    outcome = DONE
-    for step in deferred:
-        if outcome.code:
-            outcomes.append(outcomes[-1])
-        else:
-            outcome = _apply_single(txn, context, run, progress, step)
-    of_each = iter(outcomes[first : first + counts[0]]), repeat(_encode(DONE)), iter(outcomes[first + counts[0] :])
-    outcomes[first:] = [next(of_each[became]) for became in order]
-    return not outcome.code
-
-
 def _are_applied(txn: ReadTxn, context: Context, slot: int, seq: int, count: int) -> bool:
     """Whether the recorded reply to this command of the session has so many steps, and no refusal."""
     recorded = records.RECORDED.load(txn, keys.slot(context.session, slot)) if 0 <= slot < STEP_COMMANDS_MAX else None
     if recorded is None or (recorded.seq, recorded.op, recorded.outcome.code) != (seq, m.Op.STEPS, 0):
         return False
     outcomes = msgspec.msgpack.decode(recorded.outcome.body, type=m.Stepped).outcomes
-    return len(outcomes) == count > 0 and not any(
-        one.code for one in outcomes[0 if FOLDED_FILES.is_in(context.cluster_version) else -1 :]
-    )
+    return len(outcomes) == count > 0 and not outcomes[-1].code
 
 
 def _try(txn: WriteBatch, context: Context, step: m.Step, at_ns: int, progress: Progress) -> m.Outcome:

@@ -31,14 +31,12 @@ PREALLOCATION: Final = Feature("preallocation", 17)
 KEPT_SET_ID: Final = Feature("kept-set-id", 17)
 MIRRORS: Final = Feature("mirrors", 17)
 USER_SNAPSHOTS: Final = Feature("user-snapshots", 17)
-FOLDED_FILES: Final = Feature("folded-files", 17)
 FEATURES: Final[tuple[Feature, ...]] = (
     TRASH_PATHS,
     PREALLOCATION,
     KEPT_SET_ID,
     MIRRORS,
     USER_SNAPSHOTS,
-    FOLDED_FILES,
 )
 
 NEWEST_VERSION: Final = max((feature.version for feature in FEATURES), default=OLDEST_VERSION)

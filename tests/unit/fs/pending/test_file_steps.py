@@ -305,25 +305,3 @@ async def test_an_fsync_commits_an_open_file_after_earlier_closes_and_its_handle
     await programs.fsync(handle)
     assert bytes(await one.vfs.files.read(handle, 0, 1 << 20)) == data + b"last"
     await programs.close(handle)
-
-
-@pytest.mark.parametrize("is_refused", [False, True])
-async def test_renames_are_folded_unless_the_last_batch_has_left_steps(mount, monkeypatch, is_refused):
-    one, top = mount
-    call, ops, names = one.session.owners.call, [], [b"%d" % number for number in range(6)]
-
-    async def noted(method, request):
-        if method is m.MUTATE and request.commands[0].op == m.Op.STEPS:
-            ops.append([step.op for step in msgspec.msgpack.decode(request.commands[0].body, type=m.Steps).steps])
-        return await call(method, request)
-
-    one.session.owners.call = noted
-    if is_refused:
-        monkeypatch.setattr("shoalfs.mds.ops.namespace.file_run.FileRun.apply_packed", lambda *_: False)
-    for name in names:
-        make(one, top, b"draft", name)
-        assert one.compiled.rename(top, b"draft", top, name)
-    await one.commits.commit_queue()
-    assert ops == [[m.NEW_FILES], *[[m.Op.CREATE, m.Op.RENAME] * 6] * is_refused]
-    one.metadata.drop_everything()
-    assert [await one.read_file(name, top) for name in names] == names

@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from harness.in_process.metadata import OP_OF, ROOT, Metadata, command
-from shoalfs.base.errors import BadMessage, ChunkNotReserved
+from shoalfs.base.errors import ChunkNotReserved
 from shoalfs.base.ids import ROOT_INODE, chunk_id
 from shoalfs.mds import messages as m
 from shoalfs.mds.client.id_mapping import IdMapping
@@ -162,15 +162,6 @@ def test_each_packed_file_is_checked_and_mapped(terms):
     codes, inos = send(parent=fs.free)
     assert codes == [0] * 6
     assert [fs.ask(Reach.find, ino).uid for ino in inos] == [NOBODY if terms else 0] * 5 + [0]
-
-
-def test_folded_files_are_refused_where_ids_are_mapped():
-    """Mapping unpacks them, and the outcomes would no longer be those of the client's steps."""
-    fs, given = Machine(squashes_root=True), m.NewAttributes(None, None, None, 1, 1, 1)
-    inos = [next(fs.numbers) for _ in range(4)]
-    steps = [step(m.Create(ROOT, fs.team, b"%d" % ino, 0o644, True, 0, ino, attributes=given), ino) for ino in inos]
-    (run,) = packed([*steps, replace(step(m.SetAttr(ROOT, inos[0], mode=0o600), inos[0]), at_ns=1)], folds=True)
-    assert fs.send(m.Steps((run,))) == [BadMessage.code]
 
 
 def test_number_without_a_known_grant_is_refused_where_ids_are_mapped():
