@@ -17,7 +17,7 @@ from shoalfs.fs.base.request_errors import errno_of
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.meta.lease_table import UNKNOWN, Name
 from shoalfs.fs.meta.op_effects import names_of
-from shoalfs.fs.pending.queue.file_record import content_of
+from shoalfs.fs.pending.queue.file_record import FileRecord, content_of
 from shoalfs.fs.pending.queue.losses import Handle
 from shoalfs.fs.pending.queue.queue_sender import QueueSender
 from shoalfs.mds import messages as m
@@ -66,7 +66,7 @@ class Commits:
         if type(request) is m.Release:
             await self._session.locks.publish()
         self._before_reading(None if isinstance(request, m.Rename) else self._read_by(request))
-        if self._queue.steps and (last := self._queue.last_step_on(self._read_by(request))):
+        if self._queue.steps and (last := self._last_step_for(request)):
             await self._sender.wait_committed(last, partial(self._may_pass, request))
         if self._queue.claimed and (last := self._last_claimed_for(request)):
             await self._sender.wait_committed(last)
@@ -74,6 +74,20 @@ class Commits:
             await self._sender.wait_reply()
         if self._new_files and (files := dict.fromkeys(self._files_for(request))):
             await self._sender.create(files)
+
+    def _last_step_for(self, request: Any) -> int:
+        """The commit of a close may read the file's extents, and the steps behind it wait for that commit. They change
+        no bytes, so no such read waits for them."""
+        last = self._queue.last_step_on(self._read_by(request))
+        if not last or type(request) is not m.GetExtents:
+            return last
+        before = 0
+        for entry in self._queue.entries:
+            if isinstance(entry, FileRecord) and entry.ino == request.ino and not entry.is_pending:
+                return before
+            if request.ino in entry.inodes:
+                before = entry.number
+        return last
 
     def _last_claimed_for(self, request: Any) -> int:
         """Return the number of the last step on a claimed name that matters to the request, or 0."""
