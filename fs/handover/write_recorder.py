@@ -33,7 +33,8 @@ RECORDER_BYTES_MIN: Final = 32 * MIB
 RECORDER_BYTES_MAX: Final = 256 * MIB
 RECORDER_SLOTS_AT: Final = 2 * RECORDER_BYTES_MAX  # whatever the size is: that of a successor may differ
 RECORDER_ENTRIES_MAX: Final = 8_192  # entries between two restarts; bounds the time of a takeover
-_LIMIT_BYTES_MAX: Final = RECORDER_SLOTS_AT - 32 * MIB  # the rest is for :meth:`WriteRecorder.add_accepted`
+# The rest is for :meth:`WriteRecorder.add_accepted`: 36 MiB in 768 files, each with up to three entries of 44 KiB.
+_LIMIT_BYTES_MAX: Final = RECORDER_SLOTS_AT - 160 * MIB
 # In the place of an offset, in an entry without bytes:
 TRUNCATED: Final = -1  # the file was truncated at its open
 DATED: Final = -2  # a program has set the mtime, to that of the entry

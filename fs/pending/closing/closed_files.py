@@ -160,7 +160,8 @@ class ClosedFiles:
         and the file was still open, as when a shell has closed a duplicate before it writes."""
         may_pass = record.is_pending and not record.handles
         for one in self._queue.behind(record):
-            if not may_pass or (one.inodes and one.step and one.step.op != m.Op.CREATE):
+            is_complete = one.inodes or isinstance(one, NativeEntry)
+            if not may_pass or (is_complete and one.step and one.step.op != m.Op.CREATE):
                 return False
         return record.state is CLOSED
 
