@@ -144,13 +144,14 @@ class JobFence(LossFence):
         self._fence({job for uid in self._as_callers(users) for job in losers(uid, at_risk)}, self._at_risk)
 
     async def lost_by(self, users: Collection[int], threads: Collection[int]) -> None:
-        callers: set[Caller] = set()
+        openers = set(self._as_callers(users))
+        writers: set[tuple[Caller, int | None]] = set()
         with trio.move_on_after(_PROC_S):
-            callers = await off_loop(lambda: set(map(_caller_of_thread, threads)))
+            writers = await off_loop(lambda: {(_caller_of_thread(one), _user_of_thread(one)) for one in threads})
         at_risk = {
             (Job.all_of(uid) if name in ("", job_of(b"", ANY_USER)) else Job(uid, name), container)
-            for uid in self._as_callers(users)
-            for name, container in callers or (Caller(),)
+            for (name, container), writer in writers or ((Caller(), None),)
+            for uid in (openers | {writer} if 0 in openers and writer is not None else openers)  # as in `losers`
         }
         self._fence({job for job, _ in at_risk}, at_risk)
 
@@ -300,6 +301,15 @@ def _caller_of_thread(thread: int) -> Caller:
         return _read_caller(thread)
     except OSError:
         return Caller()
+
+
+def _user_of_thread(thread: int) -> int | None:
+    """The user as whom a thread uses files; None if it has ended."""
+    try:
+        lines = Path(f"/proc/{thread}/status").read_bytes().splitlines()
+    except OSError:
+        return None
+    return next((int(line.split()[-1]) for line in lines if line.startswith(b"Uid:")), None)
 
 
 def _running_jobs() -> defaultdict[str, set[str]] | None:

@@ -250,6 +250,25 @@ def test_a_lost_stream_fences_only_its_job_and_until_that_ends(cluster, mnt):
         assert writes(start_saver(stack, jobs[0]), "requeued")
 
 
+@needs_resend
+@pytest.mark.release
+def test_a_lost_stream_fences_the_user_who_has_written_it_through_a_descriptor_of_root(cluster, mnt):
+    script = f"import os; os.setuid({ALICE}); os.write(1, bytes(3 << 20)); os.write(2, b'\\n'); os.read(0, 1)"
+    command = [sys.executable, "-c", f"{script}; os.mkdir('_SUCCESS')"]
+    mnt.chmod(0o777)
+    with Held(cluster, NAME, program=(PATIENT,)) as held:
+        held.has_lost, here = True, held.point / mnt.name
+        fd = os.open(here / "out", os.O_WRONLY | os.O_CREAT)
+        pipes = {"stdin": subprocess.PIPE, "stderr": subprocess.PIPE}
+        with subprocess.Popen(command, stdout=fd, cwd=here, **pipes) as writer:
+            writer.stderr.readline()
+            held.kill()
+            assert b"Input/output error" in writer.communicate(b"\n")[1]
+        with pytest.raises(OSError, match="Input/output"):
+            os.close(fd)
+        assert os.listdir(mnt) == ["out"]
+
+
 def fenced(directory):
     return json.loads(shoal("acknowledge", directory, "--list", "--json").stdout)["fenced"]
 
