@@ -21,7 +21,7 @@ import trio
 
 from shoalfs.base.errors import PosixError
 from shoalfs.base.ids import InodeId
-from shoalfs.base.limits import HEARTBEAT_MS, STATFS_ABOVE_MAX
+from shoalfs.base.limits import CLOSED_BYTES_MAX, HEARTBEAT_MS, STATFS_ABOVE_MAX
 from shoalfs.fs.meta.core import Core
 from shoalfs.fs.native.interface import Shown
 from shoalfs.fs.pending.changes import PendingChanges, UnlinkRun
@@ -139,6 +139,8 @@ class Vfs:
     async def link(self, who: m.Credentials, ino: InodeId, new_parent: InodeId, new_name: bytes) -> m.Inode:
         """Give an inode one more name, and return the inode."""
         request = m.Link(who, ino, new_parent, new_name)
+        if (file := self._file_table.peek(ino)) is not None and file.size_bytes > CLOSED_BYTES_MAX:
+            await self._file_table.sync(file.inode)  # a successor might lack its bytes, and show it under the new name
         if (linked := await self._pending.change_name(request)) is not None:
             return self.attributes.seen(linked)
         link = partial(self.attributes.change, m.Op.LINK, request)
