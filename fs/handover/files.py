@@ -31,7 +31,7 @@ from shoalfs.fs.handover.handles import KeptHandles, Loss
 from shoalfs.fs.handover.records import Records, Table
 from shoalfs.fs.handover.write_recorder import DATED, RESIZED, TRUNCATED, Entry, WriteRecorder
 from shoalfs.fs.meta.core import Core
-from shoalfs.mds.messages import Inode, SetAttr
+from shoalfs.mds.messages import Allocate, CloneRange, Inode, SetAttr
 
 # A write is part of a stream if its file has more uncommitted bytes than the first, and it ends a run of the second.
 STREAM_BYTES: Final = CLOSED_BYTES_MAX
@@ -311,6 +311,7 @@ class KeptFile(FileData):
         before, unrecorded = self._kept.recorder.moment(), self._unrecorded
         with requests.outside_request():  # a truncation is a SETATTR, as the chmod that commits it
             await super().flush(durable=durable)
+        self._record_version()
         self._kept.recorder.remove(self.ino, before)
         if unrecorded == self._unrecorded:
             self._unmark()
@@ -324,7 +325,24 @@ class KeptFile(FileData):
             except ShoalError:
                 if not self.is_refused:
                     raise  # otherwise there is no free space for them, and the truncation may be what helps
-        return await super().setattr(request, may_wait=may_wait)
+        inode = await super().setattr(request, may_wait=may_wait)
+        self._record_version()
+        return inode
+
+    async def allocate(self, request: Allocate) -> None:
+        await super().allocate(request)
+        self._record_version()
+
+    async def clone(self, request: CloneRange) -> int:
+        count = await super().clone(request)
+        self._record_version()
+        return count
+
+    def _record_version(self) -> None:
+        """Follows this mount's own changes, so that a successor can tell them from those of other clients."""
+        given = self._kept.handles.mappings.given.get(self.ino)
+        if given is not None and given.is_unshared and given.first_version != self.committed_inode.data_version:
+            self._kept.handles.record_unshared(self.committed_inode)
 
     def _truncate_later(self, at_ns: int) -> None:
         super()._truncate_later(at_ns)
@@ -347,6 +365,7 @@ class KeptFile(FileData):
 
     def recharge(self) -> None:
         super().recharge()
+        self._record_version()
         self.update_records()
 
     def update_records(self) -> None:

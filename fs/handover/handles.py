@@ -115,6 +115,15 @@ class KeptHandles(OpenHandles):
         self.watched = set(self._watched_table.read())  # open files that others may have changed without a recall
         self._ranged_table = Table[InodeId, None](records, "ranged", InodeId, None)
         self.ranged = set(self._ranged_table.read())  # open files that have had write leases on byte ranges
+        self._unshared_table = Table[InodeId, Inode](records, "unshared", InodeId, Inode)
+        # Mappable files after this mount's last change, while no other client had changed them since their open.
+        self.unshared = self._unshared_table.read()
+
+    def record_unshared(self, inode: Inode) -> None:
+        if (before := self.unshared.get(inode.ino)) is None or before.data_version != inode.data_version:
+            self.unshared[inode.ino] = inode
+            self._unshared_table.put(inode.ino, inode)
+            self._unshared_table.commit()
 
     def record_ranged(self, ino: InodeId) -> None:
         if ino not in self.ranged:
@@ -215,6 +224,8 @@ class KeptHandles(OpenHandles):
             if ino in self.watched:
                 self.watched.remove(ino)
                 self._watched_table.remove(ino)
+            if self.unshared.pop(ino, None) is not None:
+                self._unshared_table.remove(ino)
             if ino in self.ranged:
                 self.ranged.remove(ino)
                 self._ranged_table.remove(ino)

@@ -17,11 +17,13 @@ bytes.
 import logging
 import os
 import socket
+from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager, closing, suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import count
+from operator import attrgetter
 from typing import Final, NamedTuple, NoReturn
 
 import msgspec
@@ -173,6 +175,7 @@ class Succession(Handover):
         self._lost_marks = self.files.marks.read()
         for ino in self._lost_marks:
             recorder.remove(ino)
+        self._unknown_stores = {} if self.programs_go_on else self._mappable_files()
         self.mounted = self._mounts.read().get(0) if self.programs_go_on else None
         self._unclaimed: dict[int, Callable[[], None]] = {}  # releases each inherited handle, by its request
         self._is_guarded = self.mounted is not None
@@ -187,6 +190,15 @@ class Succession(Handover):
             if opened.write and (ino := opened.inode.ino) not in closed and recorder.is_truncated(ino):
                 self.files.marks.put(ino, Mark(list(opened.users) or [ANY_USER], []))
         self._records.commit()
+
+    def _mappable_files(self) -> dict[InodeId, Mark]:
+        """The stores that the kernel had not written back have ended with a dead mount. FUSE does not report mappings,
+        so each file that is open for reading and writing may have lost some. Its recorded bytes are still committed."""
+        users = defaultdict[InodeId, set[int]](set)
+        for opened in self.handles.files.read().values():
+            if opened.read and opened.write and opened.inode.ino not in self._lost_marks:
+                users[opened.inode.ino].update(opened.users or (ANY_USER,))
+        return {ino: Mark(sorted(some), []) for ino, some in users.items()}
 
     def _committed(self) -> None:
         if self._buffered is not None:
@@ -207,7 +219,7 @@ class Succession(Handover):
     @property
     def has_changes(self) -> bool:
         """Whether the predecessor has left anything to commit, or to report as lost."""
-        return bool(self._lost_marks or self.files.recorder.inodes) or not self.steps.is_empty
+        return bool(self._lost_marks or self._unknown_stores or self.files.recorder.inodes) or not self.steps.is_empty
 
     def root(self) -> InodeId:
         """The root directory of the mount. One of 0.10.0 has only the second row."""
@@ -289,6 +301,7 @@ class Succession(Handover):
             core.changing.recalled(ino, None)
         self.files.restore(core.files)
         self._restore_handles(core.kernel)
+        self._inherit_pages()
         self._inherited = list({*handles.open_inodes(), *recorder.inodes})
         for ino in self._inherited:
             handles.hold(ino)
@@ -316,7 +329,8 @@ class Succession(Handover):
 
     async def commit_steps(self) -> None:
         """Step 3. The list goes on trying if this fails, and calls that depend on it wait."""
-        for mark in self._lost_marks.values():
+        lost = self._lost_marks | self._unknown_stores
+        for mark in lost.values():
             await self._table.fence.lost_by(mark.users, mark.threads)
         try:
             await self._parts.pending.commit_closed()
@@ -324,7 +338,7 @@ class Succession(Handover):
             log.warning("cannot commit the changes of the previous process yet: %s", error)
         given = self.handles.mappings.given
         await settle_all([partial(self._note_pages, pages) for pages in given.values()], _REPORTERS)
-        for ino, mark in self._lost_marks.items():  # only now a new file has a path
+        for ino, mark in lost.items():  # only now a new file has a path
             self._table.losses.add([Change(mark.users, Call.WRITE, (Place((ino,)),))])
             self.files.marks.remove(ino)
             self._records.commit()
@@ -332,8 +346,8 @@ class Succession(Handover):
     async def _note_pages(self, given: GivenPages) -> None:
         """Record what the kernel's pages of a file were given, before a mapping's stores to them arrive.
 
-        That is the file's content, unless others may have changed it. Without these records whole pages would be
-        written over the stores of other mounts.
+        That is the file's content, unless others may have changed it. Without these records the stores are refused
+        once another mount has changed the file (`fs/vfs/page_stores.py`).
         """
         file, watched = given.file, self.handles.watched
         if file.ino in watched or file.ino in self._parts.pending or file.is_lost or not self.programs_go_on:
@@ -352,6 +366,7 @@ class Succession(Handover):
                 if inode.size_bytes and inode.extents <= RECORDED_EXTENTS_MAX:
                     await file.committed.extents(0, inode.size_bytes)
                 if file.ino not in watched:
+                    given.inherit(is_unshared=True)
                     given.note_whole()
             nursery.cancel_scope.cancel()
 
@@ -376,6 +391,17 @@ class Succession(Handover):
             kernel.forget_attributes(directory.ino)
         for ino in handles.open_inodes():
             kernel.forget_attributes(ino)  # the predecessor may have been about to invalidate its pages
+
+    def _inherit_pages(self) -> None:
+        """Give each mappable file the attributes of its open, or of this mount's last change while it was unshared.
+        Any other data version that it learns is then the work of another client."""
+        handles, version = self.handles, attrgetter("data_version")
+        opens = sorted((one.inode for one in handles.files.read().values() if one.read and one.write), key=version)
+        for ino, first in {inode.ino: inode for inode in reversed(opens)}.items():
+            given, own = handles.mappings.given[ino], max(first, handles.unshared.get(ino, first), key=version)
+            if own.data_version > (known := given.file.committed_inode).data_version:
+                given.file.refresh(msgspec.structs.replace(own, mode=known.mode))  # see `KeptFiles.inherited`
+            given.inherit(is_unshared=given.file.committed_inode.data_version == own.data_version)
 
     def _restore_ranges(self) -> None:
         """A change of size needs the lease of the whole file, which a file may get after it has had ranges."""
@@ -415,6 +441,10 @@ class Succession(Handover):
 
     def _restore_losses(self) -> None:
         unlocked = []
+        for ino in self._unknown_stores:
+            log.error("inode %d: if it was mapped, stores are lost with the dead mount", ino)
+            self._table.counters["files_lost"] += 1
+            self.handles.has_lost.put(0, True)
         for ino in self._lost_marks:
             log.error("inode %d: uncommitted writes are lost with the previous process", ino)
             self._table.counters["files_lost"] += 1

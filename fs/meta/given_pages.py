@@ -11,6 +11,9 @@ mount returns, so it may be replaced by another record of that.
 The kernel does not report which pages it drops. So a record stays until another replaces it, or until the mount has had
 all pages dropped (`fs/vfs/page_records.py`). Nothing proves that no WRITE of one is left in the kernel then. So a range
 without a record is current only until another client changes the file, and not where an outdated one was forgotten.
+
+The records end with their process. For a successor a range without one may have **inherited** pages. They were given
+the file's present bytes only if it is **unshared**: no other client has changed it since it can be mapped.
 """
 
 import mmap
@@ -66,6 +69,24 @@ class GivenPages:
         self._doubtful = RangeMap[None]()  # where one was forgotten after :meth:`outdate`
         self.filled_bytes = 0  # no page behind this is both valid and the last; see `fs/fuse/cleared_tails.py`
         self.holds_garbage = False  # the leader waits to delete chunks that records refer to
+        self.first_version = file.committed_inode.data_version
+        self._first_changes = file.foreign_changes
+        self._is_inherited = False
+
+    def inherit(self, *, is_unshared: bool) -> None:
+        """The kernel may have pages from an earlier process. ``is_unshared``: as far as the file knows by now."""
+        self._is_inherited = True
+        self._first_changes = self.file.foreign_changes if is_unshared else _OUTDATED
+
+    @property
+    def is_unshared(self) -> bool:
+        return self._first_changes == self.file.foreign_changes
+
+    def inherited(self, start: int, end: int) -> list[Range]:
+        """The parts of this range that may have inherited pages."""
+        if not self._is_inherited:
+            return []
+        return [part for gap in self._spans.gaps(start, end) for part in self._copies.gaps(*gap)]
 
     # --- recording ---------------------------------------------------------------------------------------------------
 
@@ -138,6 +159,8 @@ class GivenPages:
     # --- using -------------------------------------------------------------------------------------------------------
 
     def is_current(self, start: int, end: int) -> bool:
+        if not self.is_unshared and self.inherited(start, end):
+            return False
         if self._forgotten_at != self.file.foreign_changes and self.is_forgotten(start, end):
             return False
         if any(self.is_forgotten(low, high) for low, high, _ in self._doubtful.pieces(start, end)):

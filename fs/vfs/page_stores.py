@@ -103,6 +103,8 @@ class PageStores:
     async def write(self, handle: FileHandle, given: GivenPages, start: int, pages: Buffer) -> None:
         """The stores are kept under a lease, or committed. Raises ShoalError."""
         file, end = given.file, start + len(pages)
+        if given.inherited(start, end):
+            await self._record_inherited(given, start, pages)
         leasing = self._leasing.get(given) or self._leasing.setdefault(given, _Leasing())
         is_next = 0 < start - leasing.last_end <= _NEAR_BYTES
         self._leases.note_write(file.ino, leasing.last_end if is_next else start, end)
@@ -133,6 +135,21 @@ class PageStores:
         await self._write_runs(handle, start, pages, mask)
         given.note_bytes(start, pages)
         return given.outdate(start, end)
+
+    async def _record_inherited(self, given: GivenPages, start: int, pages: Buffer) -> None:
+        """Record what pages from before a takeover were given. Raises PosixError(EIO) if nothing tells their stores
+        from bytes that another client has replaced."""
+        file = given.file
+        await self._attributes.getattr(file.ino)
+        present = bytes(await file.read(start, len(pages)))
+        for low, high in given.inherited(start, start + len(pages)):
+            data = present[low - start : high - start]
+            if not given.is_unshared and data != pages[low - start : low - start + len(data)]:
+                why = "its pages are from before a takeover, and another mount has changed the file"
+                log.error("inode %d: stores to mapped bytes from %d on are refused: %s", file.ino, start, why)
+                raise PosixError(errno.EIO, why)
+            given.note_bytes(low, data.ljust(high - low, b"\0"))
+            given.outdate(low, high)  # the file may have changed during the read
 
     async def _leave_inode(self, handle: FileHandle, leasing: _Leasing, start: int, pages: Buffer, mask: bytes) -> None:
         """The leader leases ranges only of a file with extents. The commit of one run gives it some."""
@@ -216,7 +233,7 @@ class PageStores:
 
 
 async def _recorded_bytes(given: GivenPages, start: int, pages: Buffer) -> bytearray:
-    """Where the pages never had a record, as after a takeover, each byte counts as stored. Raises ShoalError."""
+    """Where the pages never had a record, each byte counts as stored. Raises ShoalError."""
     if given.is_forgotten(start, start + len(pages)):
         raise PosixError(errno.EIO, "the kernel has sent them long after it dropped them")
     found, extents = bytearray(pages).translate(_INVERTED), []

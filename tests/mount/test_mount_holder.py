@@ -357,6 +357,37 @@ def test_stores_from_before_a_kill_spare_those_of_another_mount_in_their_page(he
     assert (mnt / "f").read_bytes() == b"ourstheirs".ljust(100_000, b".")
 
 
+@pytest.mark.release
+@pytest.mark.parametrize("is_changed", [True, False])
+def test_stores_to_a_page_without_a_lease_are_refused_only_if_it_may_be_stale(held: Held, mnt: Path, is_changed):
+    (mnt / "f").write_bytes(dots := b"." * 100_000)
+    with open(mnt / "f", "r+b", 0) as theirs:
+        with open(held.point / "f", "r+b", 0) as ours:
+            mapped = mmap.mmap(ours.fileno(), 0, trackfd=False)
+            for file in (ours, theirs) * 3:  # so the file is contended
+                if is_changed or file is ours:
+                    os.pwrite(file.fileno(), b".", 50_000)
+                os.fchmod(file.fileno(), 0o600)
+                os.fsync(file)
+
+        def write() -> None:
+            os.pwrite(theirs.fileno(), b"theirs", 4)
+            os.fsync(theirs)
+
+        with mapped:
+            mapped[:4] = b"ours"
+            held.has_lost = is_changed
+            held.kill(meanwhile=write if is_changed else None)
+            try:
+                mapped.flush()
+            except OSError as error:
+                assert (error.errno, is_changed) == (errno.EIO, True)
+                expected = b"....theirs"
+            else:
+                expected = b"ourstheirs" if is_changed else b"ours"
+    assert (mnt / "f").read_bytes() == expected.ljust(len(dots), b".")
+
+
 def test_the_status_names_a_mount_whose_server_has_died(held: Held):
     held.kill()
     line = f"{held.point}: its server was ended by signal 9, and a successor has taken over"

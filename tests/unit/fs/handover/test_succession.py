@@ -544,3 +544,62 @@ async def test_a_lost_stream_does_not_appear_under_the_name_that_it_was_getting(
         session = Program(started).inside.session
         listed = (await session.read(m.READDIR, m.ReadDir(ROOT, ROOT_INODE, 0, 100))).body.entries
         assert {entry.name for entry in listed} == {b"first", b"tmp"}
+
+
+@pytest.mark.parametrize("is_pending", [True, False])
+async def test_a_stream_is_committed_before_it_gets_a_further_name(process, no_timer, is_pending):
+    async with process(ORDERED) as started:
+        program = Program(started)
+        await program.write(ROOT_INODE, b"first", os.O_WRONLY, b"")
+        inode, number, _ = await program.call(program.vfs.create, ROOT, ROOT_INODE, b"tmp", 0o644, os.O_RDWR)
+        if not is_pending:
+            await program.vfs.files.fsync(number)
+        await program.call(program.vfs.files.write, number, 0, STREAM)
+        assert (inode.ino in program.inside.pending) == is_pending
+        await program.call(program.vfs.link, ROOT, inode.ino, ROOT_INODE, b"whole")
+    async with process(ORDERED), process.cluster.client() as other:
+        assert len(await other.read_file(b"whole")) == len(STREAM)
+
+
+# --- mapped pages that the kernel has from an earlier process --------------------------------------------------------
+
+PAGE = b"." * 4096
+
+
+@pytest.mark.parametrize("takeovers", [1, 2])
+@pytest.mark.parametrize("changed", ["never", "seen", "unseen", "afterwards"])
+async def test_an_inherited_page_is_refused_only_if_another_mount_has_changed_its_file(process, changed, takeovers):
+    async with process.cluster.client() as other:
+        ino = await other.write_file(b"f", PAGE * 30)
+
+        async def change():
+            theirs, _ = await other.vfs.files.open(ROOT, ino, os.O_WRONLY | os.O_SYNC)
+            await other.vfs.files.write(theirs, 4, b"theirs")
+            await other.vfs.files.release(theirs, ino)
+
+        async with process() as (held, vfs, _):
+            await vfs.lookup(ROOT, ROOT_INODE, b"f")
+            number, _ = await vfs.files.open(ROOT, ino, os.O_RDWR)
+            await other.vfs.attributes.setattr(m.SetAttr(ROOT, ino, mode=0o600))
+            assert ino in held.handles.watched
+            if changed == "seen":
+                await change()
+            await vfs.files.write(number, 50_000, b"own")
+            await vfs.files.flush(number)
+            await vfs.attributes.setattr(m.SetAttr(ROOT, ino, size_bytes=100_000))
+            if changed == "unseen":
+                await change()
+        for _ in range(takeovers - 1):
+            async with process() as (_, vfs, _):
+                await vfs.files.write(number, 60_000, b"own")
+                await vfs.files.fsync(number)
+        async with process() as (held, vfs, _):
+            await vfs.files.flush(number)
+            if changed == "afterwards":
+                await change()
+            await vfs.files.read(number, 8192, 4096, fills_pages=True)  # that proves nothing about its neighbours
+            await vfs.files.writes.write_pages(number, 0, b"ours" + PAGE[4:])
+            assert (ino in held.handles.unreported) == (changed != "never")
+            with nullcontext() if changed == "never" else pytest.raises(PosixError, match="refused"):
+                await vfs.files.fsync(number)
+            assert (await other.read_file(b"f"))[:10] == (b"ours......" if changed == "never" else b"....theirs")
