@@ -8,9 +8,9 @@ Cancelling keeps this order: once the filesystem is mounted, it only requests th
 The process fails if it has lost anything, or if the kernel has aborted its connection (`fs/fuse/loss_report.py`).
 
 A killed process skips all that, and its supervisor starts a successor (`fs/holder/process.py`), which takes the mount
-over. Before Linux 6.9 it can only commit what was recorded, and a new mount follows. If the
-supervisor is killed too, the next mount at the same point closes the session (`host/previous_session.py`), or it ends
-after its TTL.
+over. Before Linux 6.9 it can only commit what was recorded, and a new mount follows
+(`fs/fuse/replacement.py`). If the supervisor is killed too, the next mount at the same point closes the session
+(`host/previous_session.py`), or it ends after its TTL.
 """
 
 import logging
@@ -37,7 +37,16 @@ from shoalfs.fs.base.memory import Budget, dirty_bytes_for
 from shoalfs.fs.base.root import Root
 from shoalfs.fs.base.settings import Deferred, MountSettings
 from shoalfs.fs.chunks.read_engine import ReadEngine
-from shoalfs.fs.fuse import abort_helper, metrics, name_caching, outage_log, profile_socket, request_loop, takeover
+from shoalfs.fs.fuse import (
+    abort_helper,
+    metrics,
+    name_caching,
+    outage_log,
+    profile_socket,
+    replacement,
+    request_loop,
+    takeover,
+)
 from shoalfs.fs.fuse.abandoned_calls import AbandonedCalls
 from shoalfs.fs.fuse.binding import loader, pyfuse3
 from shoalfs.fs.fuse.bursts import WAITING_CALLS, ThreadBursts, end_bursts
@@ -77,7 +86,7 @@ from shoalfs.fs.vfs.page_records import PageRecords
 from shoalfs.fs.vfs.parts import Parts
 from shoalfs.fs.vfs.preallocation import Preallocation
 from shoalfs.host import commit_check, kernel_limits, mountinfo, nfs_exports, shutdown_order, unmounting, wait_settings
-from shoalfs.host.mountpoint import IN_CONTAINER
+from shoalfs.host.mountpoint import IN_CONTAINER, remove_covered
 from shoalfs.host.previous_session import SessionFile, session_file
 from shoalfs.mds.client.ledger import NoLedger
 from shoalfs.mds.client.session import MdsClient, NoPreviousSession, SessionStart
@@ -137,6 +146,10 @@ class MountOptions:
         return tuple(map(str, self.table.mds))
 
     @property
+    def source(self) -> str:
+        return mountinfo.source_of(self.metadata, self.filesystem, self.table.subdir)
+
+    @property
     def memory_bytes(self) -> int:
         """The ceiling; 0: none."""
         return int(self.table.memory or 0)
@@ -173,8 +186,7 @@ def fuse_options(options: MountOptions) -> set[str]:
     service accepts that. Device nodes and suid programs of the mount are inert, as on every network filesystem that
     users can mount."""
     chosen = set(pyfuse3.default_options)
-    source = mountinfo.source_of(options.metadata, options.filesystem, options.table.subdir)
-    source = source.replace("\\", "\\\\").replace(",", "\\,")  # libfuse splits at commas that are not escaped
+    source = options.source.replace("\\", "\\\\").replace(",", "\\,")  # libfuse splits at commas that are not escaped
     # pyfuse3 takes ASCII only, and libfuse reads octal.
     source = "".join(chr(byte) if byte < 128 else f"\\{byte:o}" for byte in os.fsencode(source))
     chosen |= {f"fsname={source}", f"subtype={FSTYPE}"}
@@ -547,13 +559,17 @@ async def _answer_kernel(mount: _Mount, parts: Parts, root: Root, handlers: _Han
     if REGISTRY.is_timing:
         metrics.time_handlers(operations)
     mount.end.defer()
+    covers = False
     if held is not None and before is None:
-        if held.inheritance.replaces:  # as late as this, or programs would use the directory below
+        if held.inheritance.replaces:
             _require_dead(options.mountpoint, held.inheritance)
-            await _unmount(options.mountpoint, "-z")
+            covers = not any(one.point == options.mountpoint and one.is_placeholder for one in mountinfo.mounts())
+            if not covers:
+                await _unmount(options.mountpoint, "-z")
         held.begins(root.ino)
     resumed = None if held is None or before is None else takeover.Resumed(held, operations, fuse_options(options))
-    ours = written.device = _begin(options, operations) if resumed is None else resumed.ours
+    ours = written.device = _begin(options, operations, covers=covers) if resumed is None else resumed.ours
+    covered = mountinfo.covered_by(ours, options.mountpoint, mountinfo.mounts())
     try:
         descriptor = _fuse_descriptor() if resumed is None else resumed.descriptor
         loop = request_loop.install(descriptor, loader.shim)
@@ -583,9 +599,13 @@ async def _answer_kernel(mount: _Mount, parts: Parts, root: Root, handlers: _Han
     finally:
         with trio.CancelScope(shield=True):
             await kernel.detach()
-            pyfuse3.close(unmount=resumed is None and _is_on_top(options.mountpoint, ours))
+            pyfuse3.close(unmount=resumed is None and not covers and _is_on_top(options.mountpoint, ours))
             if _is_on_top(options.mountpoint, ours):  # libfuse leaves a mount whose connection was aborted
                 await _unmount(options.mountpoint, "-z")
+            try:
+                remove_covered(options.mountpoint, covered)
+            except ShoalError as error:
+                log.warning("a dead mount is left: %s", error)
 
 
 async def _serve_kernel(
@@ -697,11 +717,14 @@ async def _register(mountpoint: str) -> None:
             log.warning("%s: umount and systemd will not wait for this mount: use `shoal umount`: %s", mountpoint, why)
 
 
-def _begin(options: MountOptions, operations: Operations) -> str:
-    """Mount the filesystem. Returns its device (major:minor). Raises UserError."""
+def _begin(options: MountOptions, operations: Operations, *, covers: bool) -> str:
+    """Mount the filesystem, with ``covers`` over a dead one. Returns its device (major:minor). Raises UserError."""
+    where, chosen = options.mountpoint, fuse_options(options)
     try:
-        pyfuse3.init(operations, options.mountpoint, fuse_options(options))
-    except RuntimeError as error:
+        if covers:
+            where = f"/dev/fd/{replacement.cover(options.source, where, FSTYPE, chosen)}"
+        pyfuse3.init(operations, where, chosen)
+    except (RuntimeError, OSError) as error:
         raise UserError(f"mount: {options.mountpoint}: {error}: run `shoal doctor`; {IN_CONTAINER}") from error
     mounted = mountinfo.mounted_at(options.mountpoint, mountinfo.mounts())
     return "" if mounted is None else mounted.device  # the filesystem was unmounted again already

@@ -2,7 +2,8 @@
 
 The supervisor has /dev/fuse too, so that **successor** serves, and programs go on. Before Linux 6.9, or when successors
 keep dying (`fs/holder/restart_policy.py`), the mount is **dead**: programs get ENOTCONN, and the successor only
-commits. Then the supervisor forks a server that **replaces** the dead mount by a new one.
+commits. Then the supervisor forks a server that **replaces** the dead mount by a new one, if that is safe
+(`fs/fuse/replacement.py`).
 
 The supervisor has the memory in which servers keep their records (`fs/handover`), and the lock of the session file.
 It talks to no cluster, answers no request, and has one thread. It has imported the whole program, so a successor
@@ -37,6 +38,7 @@ import msgspec
 
 from shoalfs.base.errors import ShoalError, UserError
 from shoalfs.base.versions import OLDEST_RELEASE
+from shoalfs.fs.fuse import replacement
 from shoalfs.fs.fuse.binding import loader
 from shoalfs.fs.fuse.kernel_cache import refuse_requests, resend_requests
 from shoalfs.fs.handover import succession
@@ -45,7 +47,7 @@ from shoalfs.fs.handover.succession import BEGAN, ENDED, Inheritance, Memory
 from shoalfs.fs.holder import status
 from shoalfs.fs.holder.restart_policy import RestartPolicy
 from shoalfs.fs.holder.server import GAVE_WAY, GIVE_WAY, NOTICE, Server, ViaSupervisor
-from shoalfs.host import mountinfo, mountpoint, processes, unmounting
+from shoalfs.host import mountinfo, processes, unmounting
 from shoalfs.host.previous_session import SessionFile, locked_session_file
 from shoalfs.mds.client.session import NoPreviousSession
 from shoalfs.process.daemon import READY, WAITING, Readiness
@@ -387,8 +389,8 @@ class _Supervisor:
         here = [one for one in mountinfo.mounts() if one.point == self._point]
         if self._is_stopping or not self._restarts.may_replace or not (here and here[-1].is_shoal):
             return False
-        if any(one.is_on_demand for one in here):  # the next access mounts it again, as only that may
-            mountpoint.unmount(self._point, lazy=True)
+        if why := replacement.obstacle(here):
+            log.error("%s stays dead: %s", self._point, why)
             return False
         return unmounting.wait_ended([self._session_file_path], _AGAIN_S)
 

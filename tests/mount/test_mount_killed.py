@@ -4,11 +4,15 @@ still uncommitted at the kill."""
 
 import errno
 import json
+import mmap
 import os
 import random
 import re
 import signal
+import subprocess
 import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -16,12 +20,12 @@ import pytest
 from harness.cluster import PATIENT, Cluster, shoal
 from harness.daemons.scraping import MOUNT_METRICS, value
 from harness.faults.held import OLD_KERNEL, Held, needs_resend
-from harness.mount_processes import server_of
+from harness.mount_processes import kill_both, server_of
 from harness.refusals import failing
 from harness.waits import sync, wait_until
 from harness.workloads.queued_calls import QueuedCalls
 from shoalfs.fs.pending.queue.change_queue import STEPS_MAX
-from shoalfs.host import mountpoint, processes
+from shoalfs.host import mountinfo, mountpoint, processes
 from shoalfs.mds.messages import STEPS_TOGETHER_MAX
 from sim.seeds import seeds
 
@@ -198,6 +202,73 @@ def test_the_new_mount_fences_who_has_lost_writes_with_the_dead_one(mnt: Path, h
     os.mkdir(here / "_SUCCESS")
     line = f"{held.point}: it has died and was mounted again"
     wait_until(lambda: line in shoal("status", "--state", held.cluster.state).stdout, "the status names it")
+
+
+def test_the_new_mount_fences_who_may_have_lost_stores_to_a_mapping(mnt: Path, held: Held):
+    here, held.has_lost = held.point / mnt.name, True
+    (mnt / "array").write_bytes(bytes(65_536))
+    with open(here / "array", "r+b", 0) as file:
+        mapped = mmap.mmap(file.fileno(), 0, trackfd=False)
+        file.write(b"written")
+    with mapped:
+        mapped[-6:] = b"stored"
+        held.kill()
+    assert failing(os.mkdir, here / "_SUCCESS") == errno.EIO
+    listed = json.loads(shoal("acknowledge", held.point, "--json").stdout)
+    assert [os.path.basename(one["path"]) for one in listed["changes"]] == ["array"]
+    assert (mnt / "array").read_bytes().startswith(b"written")
+
+
+def mounts_at(point: Path) -> list[mountinfo.Mount]:
+    return [one for one in mountinfo.mounts() if one.point == str(point)]
+
+
+@pytest.mark.in_ci("shoal umount")
+@pytest.mark.parametrize("end", ["shoal umount", "SIGTERM", "fusermount3", "both killed"])
+def test_no_path_leads_below_a_mount_that_is_being_replaced(cluster: Cluster, held: Held, end: str):
+    below, seen, stop = os.stat(held.point.parent).st_dev, set(), threading.Event()
+
+    def look() -> None:
+        while not stop.wait(0.0005):
+            with suppress(OSError):
+                seen.add(os.stat(held.point).st_dev)
+
+    options = mounts_at(held.point)[-1].options
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(look)
+        try:
+            held.kill()
+            held.kill()
+        finally:
+            stop.set()
+    assert seen
+    assert below not in seen
+    assert mounts_at(held.point)[-1].options == options
+    if end == "SIGTERM":
+        processes.send(held.holder, signal.SIGTERM)
+    elif end == "fusermount3":
+        subprocess.run(["fusermount3", "-u", held.point], check=True)
+    else:
+        if end == "both killed":
+            kill_both(held.holder.pid)
+        cluster.run("umount", held.point, "--state", cluster.state)
+    assert processes.wait_end(held.holder, 60)
+    assert not mounts_at(held.point)
+
+
+@pytest.mark.release
+def test_a_mount_that_cannot_be_replaced_safely_stays_dead(cluster: Cluster, mnt: Path, tmp_path: Path):
+    """Its supervisor takes it for an automount point."""
+    patched = "import runpy, shoalfs.host.mountinfo as m; m.Mount.is_on_demand = property(lambda one: one.is_shoal)"
+    with Held(
+        cluster, "killed", program=("-c", f"{patched}; runpy.run_path('{OLD_KERNEL}', run_name='__main__')")
+    ) as held:
+        (held.point / mnt.name / "f").write_bytes(b"closed")
+        os.kill(held.status.server, signal.SIGKILL)
+        assert processes.wait_end(held.holder, 60)
+        assert failing(os.mkdir, held.point / mnt.name / "_SUCCESS") == errno.ENOTCONN
+        assert (mnt / "f").read_bytes() == b"closed"
+        cluster.run("umount", held.point, "--state", cluster.state)
 
 
 @pytest.mark.release

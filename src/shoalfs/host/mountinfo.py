@@ -147,6 +147,12 @@ def mounted_at(point: str, mounts: Sequence[Mount]) -> Mount | None:
     return next((mount for mount in reversed(mounts) if mount.point == point), None)
 
 
+def covered_by(device: str, point: str, mounts: Sequence[Mount]) -> list[str]:
+    """The devices of the dead mounts that this one has replaced, and that lie below it; the topmost first."""
+    here = [mount.device for mount in reversed(mounts) if mount.point == point and mount.is_shoal]
+    return here[here.index(device) + 1 :] if device in here else []
+
+
 def path_inside(path: str, mount: Mount) -> str:
     """Return ``path`` as seen from the root of the filesystem that ``mount`` shows, or of the cluster."""
     below = path.removeprefix(mount.point.rstrip("/")).lstrip("/")

@@ -10,7 +10,7 @@ import shutil
 import subprocess
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from queue import Empty, SimpleQueue
 from typing import Final
 
@@ -135,8 +135,31 @@ def make_ready(point: str, *, create: bool) -> bool:
 def unmount(point: str, *, lazy: bool) -> None:
     """Unmount ``point``. ``lazy``: detach it now, and clean up when it is no longer busy.
 
-    Raises ShoalError if it is busy, or if the caller may not unmount it.
+    Raises ShoalError if it is busy, or if the caller may not unmount it. Dead mounts that it has replaced go, too.
     """
+    top = mountinfo.mounted_at(point, mounts := mountinfo.mounts())
+    _unmount_top(point, lazy=lazy)
+    if top is not None:
+        remove_covered(point, mountinfo.covered_by(top.device, point, mounts))
+
+
+def remove_covered(point: str, devices: Sequence[str]) -> None:
+    """Unmount the dead mounts that an unmount has laid open, see :func:`mountinfo.covered_by`."""
+
+    def is_on_top(device: str) -> bool:
+        top = mountinfo.mounted_at(point, mountinfo.mounts())
+        return top is not None and top.device == device
+
+    for device in devices:
+        if is_on_top(device) and condition(point) is Condition.DEAD:  # a new mount may have got that number
+            try:
+                _unmount_top(point, lazy=True)
+            except ShoalError:
+                if is_on_top(device):  # or else the mount's process and a command have both tried
+                    raise
+
+
+def _unmount_top(point: str, *, lazy: bool) -> None:
     if os.geteuid() == 0:
         # -i: the helper calls this function. -c: no stat(2) of the mount, which waits if its cluster is away.
         command = ["umount", "-i", "-c", *(["-l"] if lazy else []), point]
