@@ -86,6 +86,7 @@ class OpenHandles:
     native: Tables = field(default_factory=NothingNative)
     mappings: Mappings = field(default_factory=Mappings)
     on_watched: Callable[[InodeId], None] = lambda ino: None  # see :meth:`ChangingFiles.watch`
+    watched: set[InodeId] = field(default_factory=set)  # the open files that got that call; only with a supervisor
     invalidator: Invalidator = field(init=False)
     _next: int = 1
     _files: dict[int, FileHandle] = field(default_factory=dict)

@@ -96,6 +96,7 @@ class PageStores:
         self._metadata = core.metadata
         self._files = core.files
         self._mappings = core.handles.mappings
+        self._watched = core.handles.watched
         self._leases = pending.ranges
         self._is_reserved = pending.credits.is_reserved
         self._leasing = WeakKeyDictionary[GivenPages, _Leasing]()
@@ -142,10 +143,12 @@ class PageStores:
         file = given.file
         await self._attributes.getattr(file.ino)
         present = bytes(await file.read(start, len(pages)))
+        # The predecessor's last commit, if its reply was lost, also counts as another client's.
+        may_be_stale = file.ino in self._watched and not given.is_unshared
         for low, high in given.inherited(start, start + len(pages)):
             data = present[low - start : high - start]
-            if not given.is_unshared and data != pages[low - start : low - start + len(data)]:
-                why = "its pages are from before a takeover, and another mount has changed the file"
+            if may_be_stale and data != pages[low - start : low - start + len(data)]:
+                why = "its pages are from before a takeover, and another mount may have changed the file"
                 log.error("inode %d: stores to mapped bytes from %d on are refused: %s", file.ino, start, why)
                 raise PosixError(errno.EIO, why)
             given.note_bytes(low, data.ljust(high - low, b"\0"))

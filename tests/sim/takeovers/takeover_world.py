@@ -12,6 +12,7 @@ checked, against a plain model:
 * if the last process has no successor, what was synced, or closed before a committed marker, is there.
 """
 
+import errno
 import os
 import random
 from contextlib import nullcontext
@@ -25,7 +26,7 @@ import trio
 
 from harness.in_process.metadata import bounded
 from harness.in_process.settings import settings_of
-from shoalfs.base.errors import ShoalError
+from shoalfs.base.errors import PosixError, ShoalError
 from shoalfs.base.ids import ROOT_INODE
 from shoalfs.base.limits import SESSION_TTL_MS
 from shoalfs.mds import messages as m
@@ -85,8 +86,17 @@ async def _read_page(number: int, start: int, to: Process):
     return await to.files.read(number, start, PAGE, fills_pages=True)
 
 
-async def _write_page(number: int, start: int, data: bytes, to: Process) -> None:
-    await to.mapped.write(number, start, data)
+async def _write_page(number: int, start: int, data: bytes, to: Process) -> bool:
+    """Returns whether the page was taken. One from before a takeover may be refused, if others may have written."""
+    try:
+        await to.mapped.write(number, start, data)
+    except PosixError as error:
+        given = to.held.handles.mappings.given[to.held.handles.file(number).file.ino]
+        may_refuse = given.file.ino in to.held.handles.watched
+        if not (may_refuse and error.errno == errno.EIO and given.inherited(start, start + len(data))):
+            raise
+        return False
+    return True
 
 
 class Program:
@@ -187,7 +197,8 @@ class Program:
         for start in starts:
             end = min(start + PAGE, len(file.data))
             file.put(at := self._chance.randrange(start, end), self._bytes(1, 64)[: end - at])
-            await self._call(partial(_write_page, number, start, file.data[start:end]))
+            if not await self._call(partial(_write_page, number, start, file.data[start:end])):
+                file.versions.append(file.versions[-2])
 
     async def save(self, file: File) -> None:
         """As a job that replaces its results in place, and says so."""
