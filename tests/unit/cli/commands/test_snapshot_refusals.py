@@ -12,7 +12,7 @@ from shoalfs.mds.client.snapshots import SnapshotClient
 
 @pytest.mark.parametrize(
     ("error", "is_refusal"),
-    [(UserError("tcp:a needs TLS"), True), (NotAllowed("no role"), True), (UserError("snapshot list: other"), False)],
+    [(UserError("tcp:a needs TLS"), True), (NotAllowed("no role"), True), (operating.Refusal("other"), False)],
 )
 def test_refused_connection_says_that_it_is_for_operators(error: Exception, is_refusal: bool):
     with patch.object(operating, "call", side_effect=error), pytest.raises(UserError, match=str(error)) as raised:
