@@ -10,6 +10,7 @@ from shoalfs.fs.pending.queue.commits import Commits
 from shoalfs.mds import messages as m
 from shoalfs.mds.messages import ROOT_CREDENTIALS as ROOT
 from sim.broken import Broken
+from sim.hunt import searches_for
 from sim.mapped.mapped_world import MappingMount
 from sim.takeovers.held_mount import HeldMount, Process
 from sim.takeovers.takeover_world import TakeoverWorld
@@ -61,8 +62,12 @@ def test_a_close_does_not_wait_for_the_steps_behind_it():
     run_world(TakeoverWorld, 0, a_step_follows_a_create_whose_reply_is_late)
 
 
-@pytest.mark.release
+def a_close_waits_for_the_steps_behind_it(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Commits, "_last_step_for", lambda self, request: self._queue.last_step_on(self._read_by(request)))
+
+
+@searches_for(a_close_waits_for_the_steps_behind_it)
 def test_a_close_that_waits_for_them_is_found(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(Commits, "_last_step_for", lambda self, read: self._queue.last_step_on(self._read_by(read)))
+    a_close_waits_for_the_steps_behind_it(monkeypatch)
     with pytest.raises(Broken, match="does not serve"):
         run_world(TakeoverWorld, 0, a_step_follows_a_create_whose_reply_is_late)
