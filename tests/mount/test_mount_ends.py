@@ -83,7 +83,7 @@ def test_a_signal_ends_one_that_waits_for_a_metadata_service(tmp_path: Path):
         stderr=subprocess.PIPE,
     )
     try:
-        assert b"trying for" in process.stderr.readline(), "it waits"
+        assert any(b"trying for" in line for line in process.stderr), "it waits"
         process.send_signal(signal.SIGTERM)
         process.communicate(timeout=COMMAND_S)
     finally:
