@@ -9,11 +9,11 @@ from pathlib import Path
 from typing import Any
 
 from shoalfs.__main__ import main
+from shoalfs.fs.chunks.chunk_writer import ChunkWriter
 from shoalfs.fs.data import writeback
 from shoalfs.fs.data.committer import Committer
 from shoalfs.fs.data.dirty_ranges import DirtyRanges
 from shoalfs.fs.data.extent_fetcher import ExtentFetcher
-from shoalfs.fs.data.file_table import FileTable
 from shoalfs.fs.fuse.handlers import Operations
 from shoalfs.fs.fuse.raw_handlers import NativeOps
 from shoalfs.fs.fuse.readdirplus import DirectoryPages
@@ -32,7 +32,7 @@ PLACES = {
     "noting": (DirtyRanges, "_write_in_window"),  # half-way through keeping track
     "gathered": (DirtyRanges, "_add"),  # the same, of writes that have returned
     "committing": (Committer, "_commit_backlog"),  # by a close, an fsync, or in the background
-    "closing": (FileTable, "store_closed"),  # many files at a time
+    "closing": (ChunkWriter, "store_many"),  # many files at a time
     "extents": (ExtentFetcher, "committed"),  # a read, and readahead
 }
 
