@@ -252,6 +252,7 @@ def check_against_receivers(shim, session, rounds: int) -> None:
     writer.recorded_bytes = 0
     assert writer.write(2, 0, b"a stream needs no room")
     writer.end()
+    records, memory = Records(system.memory_file("records")), system.memory_file("recorder")  # the other one is full
     shim.record_writes(*WriteRecorder(records, memory, 4 << 20).share(writer.end))
     writer.recorded_bytes = 10
     writer.taken()
