@@ -99,7 +99,8 @@ async def _look_after_a_failover(world):
 
 async def _stat_after_a_commit(world):
     """The stat is answered from the store that has the file, before the mount has the reply to its commit."""
-    one, _ = await _claimed(world)
+    one, two = await _claimed(world)
+    await two.mount.programs.fsyncdir(world.directory)  # or its uncommitted files would make up for one too many
     take_steps, applied = one.mount.session.take_steps, trio.Event()
 
     async def late(*batch):
