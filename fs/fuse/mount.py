@@ -261,7 +261,7 @@ async def run(
                     mount = _Mount(options, handles, kernel, held, end, losses, task_status)
                     await (_commit_left(mount, connection.parts) if mount.is_dead else _serve(mount, connection, load))
         if inheritance is not None:
-            inheritance.tell(ENDED)
+            inheritance.notify_supervisor(ENDED)
 
 
 def _for_a_day(text: str) -> Callable[[], str]:
@@ -274,7 +274,7 @@ def _for_successor(options: MountOptions, held: Succession) -> MountOptions:
     inheritance = held.inheritance
     if not (held.programs_go_on or held.has_changes):  # only the session is left to close
         _leave_session(options, inheritance)
-        inheritance.tell(ENDED)
+        inheritance.notify_supervisor(ENDED)
         return replace(options, start_ms=_CLOSING_MS)
     if inheritance.replaces:
         _require_dead(options.mountpoint, inheritance)
@@ -285,7 +285,7 @@ def _for_successor(options: MountOptions, held: Succession) -> MountOptions:
 def _require_dead(point: str, inheritance: Inheritance) -> None:
     """Raise UserError, and end the supervisor, unless the dead mount is still there."""
     if not commit_check.is_dead(point):
-        inheritance.tell(ENDED)
+        inheritance.notify_supervisor(ENDED)
         raise UserError(f"mount: {point}: the dead mount was unmounted meanwhile, so no new one takes its place")
 
 
@@ -294,7 +294,7 @@ def _end_removed(options: MountOptions, inheritance: Inheritance | None) -> None
     leave a directory that looks empty."""
     log.error("the filesystem %s was removed, so %s is dead: unmount it", options.filesystem, options.mountpoint)
     if inheritance is not None:
-        inheritance.tell(ENDED)
+        inheritance.notify_supervisor(ENDED)
     os._exit(1)
 
 
@@ -427,7 +427,7 @@ def _leave_session(options: MountOptions, inheritance: Inheritance) -> None:
     """End the process here if the dead mount is still there. Its session then shows it in `shoal status`, until the
     next mount at this point closes that, or `shoal umount` does."""
     if isinstance(inheritance.previous, SessionFile) and commit_check.is_dead(options.mountpoint):
-        inheritance.tell(ENDED)
+        inheritance.notify_supervisor(ENDED)
         os._exit(0)
 
 

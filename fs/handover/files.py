@@ -339,7 +339,7 @@ class KeptFile(FileData):
         return count
 
     def _record_version(self) -> None:
-        """Follows this mount's own changes, so that a successor can tell them from those of other clients."""
+        """Record the data version after this mount's own commit. A successor takes a later one for another client's."""
         given = self._kept.handles.mappings.given.get(self.ino)
         if given is not None and given.is_unshared and given.first_version != self.committed_inode.data_version:
             self._kept.handles.record_unshared(self.committed_inode)

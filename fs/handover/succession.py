@@ -117,7 +117,7 @@ class Inheritance:
     replaces: bool = False
     crash: str = ""
 
-    def tell(self, message: bytes) -> None:
+    def notify_supervisor(self, message: bytes) -> None:
         with suppress(ConnectionError):  # the supervisor has ended before
             self.supervisor.send(message)
 
@@ -228,7 +228,7 @@ class Succession(Handover):
     def begins(self, root: InodeId) -> None:
         """The first process is about to mount. From now on a successor may find something to commit."""
         self._roots.put_now({0: root})
-        self.inheritance.tell(BEGAN)
+        self.inheritance.notify_supervisor(BEGAN)
 
     def began(self, mounted: Mounted, device: int | None) -> None:
         """The first process has mounted. With ``device`` a successor can serve its programs."""
@@ -246,8 +246,8 @@ class Succession(Handover):
         while message := await self.inheritance.receive():
             self.files.records_streams = as_set or message == RECORD_ALL
             if message == RECORD_ALL:
-                self.inheritance.tell(COMMITTING)
-                self.inheritance.tell(RECORDED if await self._commit_streams() else UNRECORDED)
+                self.inheritance.notify_supervisor(COMMITTING)
+                self.inheritance.notify_supervisor(RECORDED if await self._commit_streams() else UNRECORDED)
 
     async def _commit_streams(self) -> bool:
         """Returns whether no file is marked any more. The commits go on in any case."""
